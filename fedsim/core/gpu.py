@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, NamedTuple
 
 import torch
+import torch.utils.deterministic
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.core.checks import check_choice
@@ -60,6 +61,20 @@ def gpu_identity(device: torch.device | str) -> dict[str, str]:
     return dict(zip(GPU_KEYS, map(str, values), strict=True))
 
 
+class GpuFlags(NamedTuple):
+    """The settings of a pool that decide whether a GPU repeats its results."""
+
+    fused_attention: bool = False
+    deterministic: bool = True
+
+    def applied(self, device: torch.device) -> AbstractContextManager[None]:
+        """Return :func:`reproducible` with these settings."""
+        return reproducible(device, *self)
+
+
+DEFAULT_FLAGS = GpuFlags()
+
+
 @contextmanager
 def reproducible(device: torch.device, fused_attention: bool = False, deterministic: bool = True) -> Iterator[None]:
     """Within the block, let operations of torch on a GPU compute the same bits each time.
@@ -74,6 +89,8 @@ def reproducible(device: torch.device, fused_attention: bool = False, determinis
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     cudnn: Any = torch.backends.cudnn
     flags: list[tuple[Any, str, Any]] = [(cudnn, "benchmark", False), (cudnn, "deterministic", True)]
+    # Otherwise torch fills each new tensor with NaN, which costs a kernel and changes no result of a correct program.
+    flags.append((torch.utils.deterministic, "fill_uninitialized_memory", False))
     try:
         flags += [(cudnn, "allow_tf32", False)] if cudnn.allow_tf32 else []
     except RuntimeError:  # torch rejects the older flag once a program has set one of these

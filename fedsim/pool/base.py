@@ -11,7 +11,7 @@ import torch
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_int
 from fedsim.core.errors import ConfigError, SimulationError
-from fedsim.core.gpu import check_device, gpu_identity
+from fedsim.core.gpu import GpuFlags, check_device, gpu_identity
 from fedsim.core.randomness import Randomness
 from fedsim.problems import Problem
 from fedsim.training import TaskInput, TaskResult
@@ -84,6 +84,10 @@ class Pool(ABC):
         if self.fused_attention and self.device == "cpu":
             raise ConfigError("fused_attention=true: has no effect with device=cpu; leave it out, or use device=cuda")
 
+    @property
+    def _fedsim_flags(self) -> GpuFlags:
+        return GpuFlags(self.fused_attention, self.deterministic)
+
     def identity(self) -> dict[str, Any]:
         """Return the settings on which the last digits of a run's results depend, as plain values."""
         if self.device == "cpu":
@@ -106,7 +110,7 @@ class Pool(ABC):
         from fedsim.training.native import NativeConvolution
 
         if self.device != "cpu":
-            return Assistance(device=torch.device(self.device), deterministic=self.deterministic)
+            return Assistance(device=torch.device(self.device), flags=self._fedsim_flags)
         if _kernel_for(self.kernel) == "native":
             # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
             return Assistance(NativeConvolution.put_into)

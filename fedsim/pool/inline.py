@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from typing_extensions import override
 
@@ -91,11 +92,10 @@ class InlinePool(Pool):
         except TypeError as error:  # a rule contains a lock or an open file, for example
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
-        settings = self.device, self.kernel, self.fused_attention, self.deterministic
-        self._trainer = threaded_trainer(
-            lambda each, rules: trainer_for(each, rules, randomness, *settings),
-            problem, copied_jobs, self._threads, self.thread_safe,
-        )  # fmt: skip
+        new_trainer = partial(
+            trainer_for, randomness=randomness, device=self.device, kernel=self.kernel, flags=self._fedsim_flags
+        )
+        self._trainer = threaded_trainer(new_trainer, problem, copied_jobs, self._threads, self.thread_safe)
         self._opened, self._spared_seconds = time.monotonic(), 0.0
         self.how_trained = self._trainer.how_trained
         if isinstance(self._trainer, ThreadedTrainer) and (count := self._threads.count) > 1:

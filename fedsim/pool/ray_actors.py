@@ -84,7 +84,7 @@ class Actors:
 
     def __init__(self, ray: Any, pool: Pool, mixed: bool) -> None:
         self.ray, self._device, self._kernel, self._mixed = ray, pool.device, pool.kernel, mixed
-        self._gpu_settings = pool.fused_attention, pool.deterministic
+        self._flags = pool._fedsim_flags
         self.handles: list[WorkerHandle] = []
         self.used: dict[tuple[tuple[str, str], ...], set[int]] = {}
         """The numbers of all workers used so far, by their arithmetic."""
@@ -129,7 +129,7 @@ class Actors:
         kernel = self._kernel if self._mixed else kernel_for(self._kernel)
         found = (vars(problem).get(name) for name in EXAMPLES)
         data = [each for each in found if type(each) is Tensor and each.nbytes >= STORED_BYTES]
-        arguments = problem, dict(jobs), randomness, self._device, kernel, global_hook_state(), *self._gpu_settings
+        arguments = problem, dict(jobs), randomness, self._device, kernel, global_hook_state(), self._flags
         self._packed = pack_with_code(arguments, data), data
         if not architectures_of(problem) and (fault := fault_of_copies(problem)):  # those have been checked
             raise ConfigError(f"pool=ray: workers train copies, but {fault}; {REMEDY}")

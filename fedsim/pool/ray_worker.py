@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from fedsim.core.gpu import gpu_identity
+from fedsim.core.gpu import DEFAULT_FLAGS, gpu_identity
 from fedsim.core.process import arithmetic
 from fedsim.core.process.settings import adopt_settings
 from fedsim.core.repeats import run_warnings, shown_by
@@ -66,7 +66,7 @@ class Worker:
 
     Args:
         trainer_arguments: the first five arguments of :func:`trainer_for`, and optionally the driver's global hooks of
-            torch and the further arguments, packed. They are the same for all workers.
+            torch and the pool's flags, packed. They are the same for all workers.
         kernel: the setting ``kernel`` of the pool.
         required: the driver uses only workers with this arithmetic; None allows any.
         data: the tensors that were left out of ``trainer_arguments``, each packed by itself. They stay in Ray's object
@@ -110,7 +110,7 @@ class Worker:
             set_global_hook_state(arguments[5])
         self._problem: Any = arguments[0]
         self._trials = trials_of(self._problem, arguments[3])
-        self._trainer = trainer_for(*arguments[:5], *arguments[6:])
+        self._trainer = trainer_for(*arguments[:5], flags=arguments[6] if len(arguments) > 6 else DEFAULT_FLAGS)
         self._arithmetic |= gpu_identity(arguments[3])
         self._must_unpack = False
 

@@ -11,8 +11,10 @@ from numpy.typing import NDArray
 
 from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError
+from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.process import keep_freed_memory
 from fedsim.core.randomness import Randomness
+from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.architectures import trains_part
 from fedsim.problems.gradients.copy_trial import REMEDY
@@ -26,9 +28,10 @@ from fedsim.training.private import PrivateTrainer
 from fedsim.training.trainer import GroupTrainer
 
 
+@accepts_single_flags
 def trainer_for(
     problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device | str = "cpu",
-    kernel: str = "auto", fused_attention: bool = False, deterministic: bool = True,
+    kernel: str = "auto", *, flags: GpuFlags = DEFAULT_FLAGS,
 ) -> Trainer:  # fmt: skip
     """Return the fastest trainer for a problem.
 
@@ -59,8 +62,7 @@ def trainer_for(
         randomness: source of the run's random numbers.
         device: where tasks are trained.
         kernel: ``native`` for C where the table says so, ``torch`` for torch instead, ``auto`` for C if it is built.
-        fused_attention: whether a GPU may use the fused kernels of attention, whose gradients do not repeat.
-        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
+        flags: the pool's settings for a GPU.
 
     Raises:
         ConfigError: if the problem cannot be trained on the device; or if ``kernel`` is ``native``, the model has
@@ -71,15 +73,12 @@ def trainer_for(
     if isinstance(problem, ProblemWithTrainer):
         return problem.trainer(randomness, device)
     if any(map(trains_part, jobs.values())):
-        for_job = partial(
-            trainer_for, randomness=randomness, device=device, kernel=kernel, fused_attention=fused_attention,
-            deterministic=deterministic,
-        )  # fmt: skip
+        for_job = partial(trainer_for, randomness=randomness, device=device, kernel=kernel, flags=flags)
         return TrainerByJob(problem, jobs, for_job)
     if device.type != "cpu" and (fault := fault_of_copies(problem)):
         raise ConfigError(f"pool.device={device}: {fault}, and a GPU trains a copy; {REMEDY}")
     if any(rule._private is not None for rule in jobs.values()):
-        return PrivateTrainer(problem, jobs, randomness, device, fused_attention, deterministic)
+        return PrivateTrainer(problem, jobs, randomness, device, flags=flags)
     engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
     computed_by = problem.computed_by
     chain = problem.chain() if problem.trains else None
@@ -107,7 +106,7 @@ def trainer_for(
         engines = _vmapped(problem, device)
         if not engines:
             problem = problem.to_device(device)
-    trainer = GroupTrainer(problem, jobs, randomness, device, engines, fused_attention, deterministic)
+    trainer = GroupTrainer(problem, jobs, randomness, device, engines, flags=flags)
     trainer.steps_in_c = kernel != "torch" and bool(instruction_sets())
     trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
     return trainer

@@ -33,8 +33,10 @@ from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, StepTerms
 from fedsim.communication.example_privacy import PrivateSteps, ReadsExamplesError, sampling_rate
+from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.core.vectors import aligned_stack, is_aligned, row_norms
+from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.gradients.layers import Chain
 from fedsim.problems.gradients.stackable import StackableModule
@@ -311,9 +313,10 @@ class _SingleTask(_PrivateContext, ProblemContext):
 class PrivateTrainer(GroupTrainer):
     """Trains tasks by DP-SGD. The arguments are those of the base class; all rules have :class:`PrivateSteps`."""
 
+    @accepts_single_flags
     def __init__(
         self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device,
-        fused_attention: bool = False, deterministic: bool = True,
+        *, flags: GpuFlags = DEFAULT_FLAGS,
     ) -> None:  # fmt: skip
         self._private: PrivateSteps = next(iter(jobs.values()))._private
         # A rule with its own origin may train other numbers than the model's, whose gradients are clipped instead.
@@ -322,7 +325,7 @@ class PrivateTrainer(GroupTrainer):
         engines = [] if chain is None else [ClippedClosedForm(chain, device, self._private.privacy.clip)]
         if not engines and device.type != "cpu":
             problem = problem.to_device(device)
-        super().__init__(problem, jobs, randomness, device, engines, fused_attention, deterministic)
+        super().__init__(problem, jobs, randomness, device, engines, flags=flags)
         self._penalty = engines[0].penalty if engines else 0.0
         module = None if engines else problem.stackable_module()
         self._vectorised = None if module is None else _Vectorised(module)

@@ -37,10 +37,11 @@ from fedsim.client import LocalSGD
 from fedsim.client.numbers import Numbers, unplanned, with_numbers
 from fedsim.client.sgd import TRAINING_METHODS, has_users_correction
 from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
-from fedsim.core.gpu import reproducible
+from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.process import HeapGaps, keep_freed_vectors
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
 from fedsim.core.step_losses import collecting
+from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.features import features_of
 from fedsim.problems.sharing import PRIVATE
@@ -95,7 +96,7 @@ class GroupTrainer(Trainer):
         device: where tasks are trained. Their inputs and results are in main memory.
         engines: engines for this problem; for each batch size, the first one that suits it is used. If there are none,
             the problem itself computes the gradients.
-        fused_attention, deterministic: as for :func:`~fedsim.core.gpu.reproducible`.
+        flags: the pool's settings for a GPU.
 
     Raises:
         ConfigError: if an optimizer needs the inputs of linear layers, and the model has other layers.
@@ -104,13 +105,13 @@ class GroupTrainer(Trainer):
     steps_in_c = False
     """As in :class:`~fedsim.training.contexts.ProblemContext`."""
 
+    @accepts_single_flags
     def __init__(
         self, problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness,
-        device: torch.device | str = "cpu", engines: Sequence[Engine] = (), fused_attention: bool = False,
-        deterministic: bool = True,
+        device: torch.device | str = "cpu", engines: Sequence[Engine] = (), *, flags: GpuFlags = DEFAULT_FLAGS,
     ) -> None:  # fmt: skip
         self.problem, self.randomness = problem, randomness
-        self.device, self._gpu_settings = torch.device(device), (fused_attention, deterministic)
+        self.device, self._flags = torch.device(device), flags
         vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
         keep_freed_vectors(vector_bytes)
         self._gaps = HeapGaps(vector_bytes)
@@ -151,7 +152,7 @@ class GroupTrainer(Trainer):
         for task in group:
             tasks_by_key.setdefault(self._stack_key(task), []).append(task)
         results: dict[int, TaskResult] = {}
-        with reproducible(self.device, *self._gpu_settings):
+        with self._flags.applied(self.device):
             for tasks in tasks_by_key.values():
                 # Tasks with more steps come first, so that the tasks that still train are always the first rows.
                 tasks.sort(key=lambda task: -task.steps if self.problem.samples[task.client] else 0)

@@ -100,7 +100,7 @@ def test_a_node_finds_the_time_of_each_term_beside_those_of_gradients_and_of_the
             now[0] += 0.1 + task.steps * (0.02 * (1 + (task.job == "sam")) + EXTRA.get(task.job, 0))
             return [fedsim.training.TaskResult({}, {}, task.steps)]
 
-    monkeypatch.setattr(step_times, "trainer_for", lambda *_, **__: Timed())
+    monkeypatch.setattr(step_times.Learner, "new_trainer", lambda *_, **__: Timed())
     monkeypatch.setattr(step_times, "time", type("Clock", (), {"perf_counter": lambda: now[0]}))
     grid = grid_of(tmp_path, "rounds=1")
     grid.time_terms = step_times.time_terms

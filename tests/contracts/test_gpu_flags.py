@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.core.errors import ConfigError, Interrupted, warn_once
+from fedsim.core.gpu import reproducible
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
@@ -22,6 +23,7 @@ from fedsim.pool.ray import RayPool
 from fedsim.pool.ray_actors import Actors
 from fedsim.report import make_report
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.training.backend import trainer_for
 
 X, Y = torch.randn(30, 4, generator=torch.Generator().manual_seed(0)), torch.arange(30) % 3
 CUDNN = torch.backends.cudnn
@@ -97,7 +99,7 @@ def test_a_run_is_marked_if_any_part_was_not_deterministic(first: bool, tmp_path
 )
 def test_a_worker_gets_the_setting_and_the_flags(owner: Any, flag: str, value: Any, monkeypatch) -> None:
     given, defaults, problem = [], process_settings(), problem_of(nn.Linear(4, 3))
-    monkeypatch.setattr(ray_worker, "trainer_for", lambda *arguments: given.extend(arguments[5:]))
+    monkeypatch.setattr(ray_worker, "trainer_for", lambda *_, flags: given.extend(flags))
     problem.prepare(2, Randomness(0))
     CUDNN.benchmark = True
     setattr(owner, flag, value)
@@ -108,6 +110,20 @@ def test_a_worker_gets_the_setting_and_the_flags(owner: Any, flag: str, value: A
     assert getattr(owner, flag) != value
     ray_worker.Worker(actors._packed[0], "auto", None, **actors._surroundings)
     assert (given, CUDNN.benchmark, getattr(owner, flag)) == ([False, False], True, value)
+
+
+@pytest.mark.parametrize("own", [False, True])
+def test_new_tensors_are_not_filled_and_the_programs_flag_returns(own: bool, monkeypatch) -> None:
+    monkeypatch.setattr(torch.utils.deterministic, "fill_uninitialized_memory", own)
+    with reproducible(DEVICE):
+        assert not torch._C._get_deterministic_fill_uninitialized_memory()
+    assert torch._C._get_deterministic_fill_uninitialized_memory() == own
+
+
+def test_a_trainer_still_takes_single_flags() -> None:
+    problem = problem_of(nn.Linear(4, 3))
+    problem.prepare(2, Randomness(0))
+    assert trainer_for(problem, {}, Randomness(0), "cpu", "auto", True, deterministic=False)._flags == (True, False)
 
 
 def test_a_small_run_on_a_cpu_seeks_no_gpu_and_stays_deterministic(monkeypatch, caplog) -> None:

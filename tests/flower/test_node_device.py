@@ -17,7 +17,7 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     monkeypatch.setattr(
         learner,
         "trainer_for",
-        lambda *given, **more: asked.add((given[3], *given[6:], *more.values())) or trainer_for(*given[:3]),
+        lambda *given, flags: asked.add((given[3], *flags)) or trainer_for(*given[:3]),
     )
     settings = (
         "problem=classification",
@@ -30,6 +30,7 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
         "eval_every=0",
         "pool.device=cuda",
         "pool.deterministic=false",
+        "pool.fused_attention=true",
     )
     grid = grid_of(tmp_path, *settings, speeds=())
     grid.add(1000, 0.0, partition_id=0)
@@ -37,4 +38,4 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     run = deployed(grid)
     assert run.manifest["execution"] == {"deterministic": False}
     assert list(run.events.outcome).count("applied") == 2
-    assert asked == {("cuda", False), ("cuda:1", False)}
+    assert asked == {("cuda", True, False), ("cuda:1", True, False)}

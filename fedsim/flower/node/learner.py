@@ -28,7 +28,7 @@ from fedsim.configuration.constructors import build, locate
 from fedsim.core import __version__
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.gpu import DEVICES, available_device
+from fedsim.core.gpu import DEFAULT_FLAGS, DEVICES, GpuFlags, available_device
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
@@ -90,8 +90,17 @@ class Learner:
     """The version of fedsim that the node reports."""
     kernel: str = "auto"
     """The trainer's code for linear layers and convolutions."""
-    deterministic: bool = True
-    """The run's ``pool.deterministic``."""
+    flags: GpuFlags = DEFAULT_FLAGS
+    """The run's settings for a GPU."""
+
+    @property
+    def deterministic(self) -> bool:
+        """The run's ``pool.deterministic``."""
+        return self.flags.deterministic
+
+    def new_trainer(self, jobs: Mapping[str, LocalSGD]) -> Trainer:
+        """Return a trainer for other local rules, with the settings of this node."""
+        return trainer_for(self.problem, jobs, self.randomness, self.device, self.kernel, flags=self.flags)
 
     def initial_state(self) -> dict[str, Tensor]:
         """Return the client's state before its first task."""
@@ -210,11 +219,11 @@ def _build_learner(
     if channel.clients_add_noise and channel.accountant is not None:
         channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
-    fused_attention = config.config["pool"].get("fused_attention") is True
-    deterministic = config.config["pool"].get("deterministic") is not False
-    trainer = trainer_for(problem, jobs, randomness, device, kernel, fused_attention, deterministic)
+    pool = config.config["pool"]
+    flags = GpuFlags(pool.get("fused_attention") is True, pool.get("deterministic") is not False)
+    trainer = trainer_for(problem, jobs, randomness, device, kernel, flags=flags)
     sends_losses = not hides_losses(channel.privacy, assembly.strategy)
-    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel, deterministic)
+    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel, flags)
 
 
 def _with_own_file(
@@ -273,9 +282,7 @@ def _parse_json(text: str) -> dict[str, Any]:
 def seconds_per_gradient(learner: Learner, client: int) -> float:
     """Return how long one gradient takes on this node, measured on three steps of plain SGD."""
     jobs = {"probe": LocalSGD(batch_size=next(iter(learner.jobs.values())).batch_size)}
-    trainer = trainer_for(
-        learner.problem, jobs, learner.randomness, learner.device, learner.kernel, deterministic=learner.deterministic
-    )
+    trainer = learner.new_trainer(jobs)
     start = learner.problem.initial()
 
     def train(steps: int) -> None:

@@ -17,7 +17,6 @@ from fedsim.flower.node.learner import Learner
 from fedsim.local_rules import SAM, CorrectedSGD
 from fedsim.optimizers import AdamW
 from fedsim.training import TaskInput
-from fedsim.training.backend import trainer_for
 
 BATCH_SIZE = 2
 """The terms take as long with any batch, and a short gradient hides them least. BatchNorm needs two examples."""
@@ -60,9 +59,7 @@ def time_terms(learner: Learner, client: int) -> dict[str, float]:
     if not 0 < learner.problem.layout.size <= MOST_PARAMETERS:
         return {}
     rules, start = timed_rules(), learner.problem.initial()
-    trainer = trainer_for(
-        learner.problem, rules, learner.randomness, learner.device, learner.kernel, deterministic=learner.deterministic
-    )
+    trainer = learner.new_trainer(rules)
 
     def seconds(job: str, steps: int) -> float:
         task = TaskInput(0, client, 0, job, start, {}, {}, lr=0.0, steps=steps)

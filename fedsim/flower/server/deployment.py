@@ -91,7 +91,7 @@ class Deployment(RemoteRun):
         parts["channel"].noise_source = Randomness(secrets.randbits(64))  # server and nodes know the run's seed
         pool = NodePool(grid, config.settings, local_data, parts["channel"], read_clock)
         pool.device = assembly.pool.device  # of the server's evaluations
-        pool.deterministic = assembly.pool.deterministic
+        pool.fused_attention, pool.deterministic = assembly.pool._fedsim_flags
         pool.check_node = partial(Deployment._check_node, weakref.proxy(self))
         self._code = code_hashes(config.config)
         super().__init__(**parts | {"pool": pool})

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.batches import tensors_in
@@ -47,7 +48,7 @@ class Assistance:
         on_gpu: the problem's module on this GPU, from its first use.
         is_thread_safe: whether the user has stated that her module is safe for threads.
         copies: for a module, its copies for other threads; None if it must stay on one thread.
-        deterministic: the pool's setting.
+        flags: the pool's settings for a GPU.
     """
 
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
@@ -57,7 +58,7 @@ class Assistance:
     on_gpu: list[Any] = field(default_factory=list)
     is_thread_safe: bool = False
     copies: dict[Any, list[Any] | None] = field(default_factory=dict)
-    deterministic: bool = True
+    flags: GpuFlags = DEFAULT_FLAGS
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Assistance, (self.kernel,)  # threads, workers and devices belong to one process

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, SimulationError
-from fedsim.core.gpu import reproducible
 from fedsim.core.randomness import has_drawn
 from fedsim.data.batches import moved
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit
@@ -127,10 +126,7 @@ class Evaluator:
         if flat is not self.gradients.flat:
             flat.values.copy_(self.gradients.flat.values)
             flat.bind(flat.values)
-        with (
-            evaluation_mode(flat.module),
-            reproducible(flat.values.device, deterministic=self.assistance.deterministic),
-        ):
+        with evaluation_mode(flat.module), self.assistance.flags.applied(flat.values.device):
             yield
 
     @contextmanager
