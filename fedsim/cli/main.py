@@ -47,7 +47,8 @@ a study:
   settings: {clients: 20, compute: exponential}  # shared by all methods; keys as for fedsim run
   budget: {time_limit: 60}                       # or updates, bytes, joules, rounds; no other limit
   seeds: [0, 1, 2]                               # of the final runs
-  tuning: {seeds: [100], by: late}               # by: final, late, best, mean, time; optional: metric
+  tuning: {seeds: [100], by: late}               # by: final, late, best, mean, time; optional: metric,
+                                                 # extend: 3 (follows a grid past its edge), prune: true
   target: 0.7                                    # also optional: in_a_row, metric, better, baseline, figure
   methods:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}

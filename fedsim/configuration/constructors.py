@@ -94,10 +94,7 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
     dotted, target_key = str(section["_target_"]), f"{key}._target_"
     accepted, target = parameters(dotted, target_key), locate(dotted, target_key)
     accepts_all = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
-    try:
-        hints = _type_hints(target.__init__ if inspect.isclass(target) else target)
-    except Exception:  # annotations may be no types, or names that are imported for type checkers only
-        hints = {}
+    hints = _hints_of(target)
     # Commands and files of earlier releases put other classes into choices that have gained these settings since.
     later = [each for each in UNHASHED_SETTINGS.get(key, {}).items() if each[0] not in accepted]
     checked = {str(name): value for name, value in section.items() if (name, value) not in later}
@@ -110,6 +107,13 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         if name in hints:
             checked[name] = convert(f"{key}.{name}", value, hints[name])
     return checked
+
+
+def _hints_of(target: Any) -> Mapping[str, Any]:
+    try:
+        return _type_hints(target.__init__ if inspect.isclass(target) else target)
+    except Exception:  # annotations may be no types, or names that are imported for type checkers only
+        return {}
 
 
 @functools.lru_cache(maxsize=1024)  # evaluating the annotations takes longer than all checks
@@ -134,6 +138,14 @@ def _build_sections(key: str, value: Any) -> Any:
     arguments = check_settings(value, key)
     function = locate(str(arguments.pop("_target_")), key)
     return functools.partial(function, **arguments) if arguments else function
+
+
+def takes_fractions(config: Mapping[str, Any], key: str) -> bool:
+    """Return whether the constructor that has a setting, such as ``local.lr``, declares it as a float."""
+    group, _, name = key.lstrip("+").partition(".")
+    if not isinstance(section := config.get(group), Mapping) or "_target_" not in section:
+        return False
+    return float in _options(_hints_of(locate(str(section["_target_"]), key)).get(name))
 
 
 def not_accepted(section: Mapping[str, Any], names: Iterable[str]) -> list[str]:

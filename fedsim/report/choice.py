@@ -7,8 +7,8 @@ of a number that a :class:`Criterion` computes from one column. No column with t
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -59,6 +59,15 @@ def validation_column(
     raise ConfigError(f"metric={metric}: is not measured on validation data, and test data must not decide; {remedy}")
 
 
+class Rank(NamedTuple):
+    """Sorts candidates, the best first. The values break ties, so that the order of the candidates does not matter."""
+
+    has_diverged: bool
+    loss: float
+    final_loss: float
+    values: list[tuple[int, Any]]
+
+
 @dataclass(frozen=True)
 class Criterion:
     """The number by which runs are ranked.
@@ -105,6 +114,18 @@ class Criterion:
         mean = _mean(map(self.score, runs))
         sign = -1 if self.larger_is_better and self.by != "time" else 1
         return sign * mean if math.isfinite(mean) else math.inf
+
+    def for_candidates(self, candidates: Iterable[Candidate]) -> Criterion:
+        """Return the criterion for one method. Of a reference line, only the final value is shown, and counts."""
+        if any(is_reference(run) for each in candidates for run in each.runs):
+            return replace(self, by="final")
+        return self
+
+    def rank(self, candidate: Candidate) -> Rank:
+        """Return the key by which candidates are sorted."""
+        runs = candidate.runs
+        values = [(0, value) if is_number(value) else (1, str(value)) for _, value in sorted(candidate.values.items())]
+        return Rank(any(map(self.has_diverged, runs)), self.loss(runs), replace(self, by="final").loss(runs), values)
 
     def has_diverged(self, run: Run) -> bool:
         """Return whether a run has diverged according to its validation data."""
@@ -167,14 +188,23 @@ class Choice:
     """None if every candidate has a run that has failed."""
     edge_warnings: Sequence[str] = ()
     """The warnings that a best value is the smallest or the largest of those tried."""
+    added: Sequence[Mapping[str, Any]] = ()
+    """The values of the candidates that ``tuning.extend`` has added."""
+    pruned: Sequence[Mapping[str, Any]] = ()
+    """The values of the candidates that ``tuning.prune`` has stopped. These have no complete runs."""
+    at_pause: Mapping[str, Sequence[Run]] = field(default_factory=dict)
+    """The runs of each candidate as they were when ``tuning.prune`` compared them, by the text of its values."""
 
     def rows(self) -> list[tuple[str, float, str]]:
         """Return for each candidate its values as a text, its score, and a remark such as ``chosen``."""
         rows = []
         for each in self.candidates:
+            latest = each.runs or self.at_pause.get(values_text(each.values), ())
             remarks = {
                 "chosen": each is self.best,
-                "diverged": any(map(self.criterion.has_diverged, each.runs)),
+                "added": each.values in self.added,
+                "stopped early (pruned)": each.values in self.pruned,
+                "diverged": any(map(self.criterion.has_diverged, latest)),
                 "failed": each.failed,
             }
             score = _mean(map(self.criterion.score, each.runs))
@@ -182,7 +212,17 @@ class Choice:
         return rows
 
 
-def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, warn: Warn) -> Choice:
+def _add_by_hand(key: str, value: float, side: str) -> str:
+    return f"add a {side} value"
+
+
+def choose(
+    label: str,
+    candidates: Sequence[Candidate],
+    criterion: Criterion,
+    warn: Warn,
+    edge_remedy: Callable[[str, float, str], str] = _add_by_hand,
+) -> Choice:
     """Return the choice among the candidates of one method.
 
     A candidate with a failed run is never chosen, and one with a diverged run only if all have one. Of equal scores,
@@ -190,47 +230,42 @@ def choose(label: str, candidates: Sequence[Candidate], criterion: Criterion, wa
 
     Args:
         label: name of the method, for warnings.
-        candidates: all have the same keys.
+        candidates: all have the same keys. One without runs only counts for the edges of the tried values.
         criterion: what the runs are judged by.
         warn: receives a line if the choice is doubtful, for example at the edge of the tried values.
+        edge_remedy: returns the end of that line, given the key, its best value, and ``smaller`` or ``larger``.
     """
-    if any(is_reference(run) for each in candidates for run in each.runs):
-        criterion = replace(criterion, by="final")  # only this value of a reference line is shown
-
-    def rank(each: Candidate) -> tuple[Any, ...]:
-        losses = criterion.loss(each.runs), replace(criterion, by="final").loss(each.runs)
-        order = [(0, value) if _is_number(value) else (1, str(value)) for _, value in sorted(each.values.items())]
-        return any(map(criterion.has_diverged, each.runs)), *losses, order
-
+    criterion = criterion.for_candidates(candidates)
     if failed := [values_text(each.values) for each in candidates if each.failed]:
         warn(f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}")
     stops = {run.summary.get("stopped") for each in candidates for run in each.runs}
     if criterion.by in ("time", "mean") or stops & {"time_limit", "joules"}:
         for line in unpriced_work([each.runs for each in candidates]):
             warn(f"{label}: {line}")
-    best = min((each for each in candidates if not each.failed), key=rank, default=None)
+    best = min((each for each in candidates if each.runs and not each.failed), key=criterion.rank, default=None)
     edge_warnings = []
-    if best is not None and rank(best)[0]:
+    if best is not None and criterion.rank(best).has_diverged:
         warn(f"{label}: all tried settings have diverged; try smaller learning rates")
     elif best is not None:
         if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
         for key, value in best.values.items():
             if side := _edge(value, [each.values[key] for each in candidates]):
-                line = f"{label}: the best {key}={value} is at the edge of the grid; add a {side} value"
+                line = f"{label}: the best {key}={value} is at the edge of the grid; {edge_remedy(key, value, side)}"
                 edge_warnings.append(line)
                 warn(line)
     return Choice(candidates, criterion, best, tuple(edge_warnings))
 
 
-def _is_number(value: Any) -> bool:
+def is_number(value: Any) -> bool:
+    """Return whether a setting's value is an int or a float, and no bool."""
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
 def _edge(value: Any, tried: Sequence[Any]) -> str | None:
     """Return ``smaller`` or ``larger`` if a number is at this end of several. 0 is no edge: it turns a setting off."""
-    numbers = {each for each in tried if _is_number(each)}
-    if not _is_number(value) or len(numbers) < 2 or value == 0:
+    numbers = {each for each in tried if is_number(each)}
+    if not is_number(value) or len(numbers) < 2 or value == 0:
         return None
     return {min(numbers): "smaller", max(numbers): "larger"}.get(value)
 
@@ -245,11 +280,19 @@ def values_text(values: Mapping[str, Any]) -> str:
 
 def choice_table(choices: Mapping[str, Choice]) -> TextTable:
     """Return the table with a row for each candidate, given the choice of each method by its label."""
-    rows = [
-        [label, values, NONE if math.isnan(score) else f"{score:.4g}", str(choice.criterion), remark]
-        for label, choice in choices.items()
-        for values, score, remark in choice.rows()
-    ]
-    return TextTable(
-        "hyperparameters tried, mean over seeds", ["method", "settings", "score", "criterion", "remark"], rows
-    )
+    has_paused = any(each.at_pause for each in choices.values())
+    columns = ["method", "settings", "score", "criterion", "remark"]
+    if has_paused:
+        columns.append("score at the pause")
+    rows = []
+    for label, choice in choices.items():
+        for values, score, remark in choice.rows():
+            row = [label, values, _score_text(score), str(choice.criterion), remark]
+            if has_paused:
+                row.append(_score_text(_mean(map(choice.criterion.score, choice.at_pause.get(values, ())))))
+            rows.append(row)
+    return TextTable("hyperparameters tried, mean over seeds", columns, rows)
+
+
+def _score_text(score: float) -> str:
+    return NONE if math.isnan(score) else f"{score:.4g}"

@@ -205,7 +205,8 @@ def report_of_cases(
     if not cases[0].label:
         only = report(cases[0], warn=warn, warnings=warnings, notes=notes)
         only = replace(only, claims=claims({"": only}), **of_study)
-        return replace(only, remarks=remarks) if (remarks := _tuning_remarks(cases[0], only)) else only
+        remarks = [*_trials(cases), *_tuning_remarks(cases[0], only)]
+        return replace(only, remarks=remarks) if remarks else only
     reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
     if all(each.comparison.target.level is None for each in reports.values()):
         for label, each in reports.items():
@@ -219,7 +220,7 @@ def report_of_cases(
     lines = [line for line in lines if line not in warnings]
     for line in lines:
         warn(line)
-    remarks = [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
+    remarks = _trials(cases) + [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
     of_study["claims"] = claims(reports)
     return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
 
@@ -231,6 +232,13 @@ def _limitations(cases: Sequence[Case]) -> list[str]:
         labels = [case.label for case in cases if text in case.limitations]
         lines.append(text if len(labels) == len(cases) else f"{'; '.join(labels)}: {text}")
     return lines
+
+
+def _trials(cases: Sequence[Case]) -> list[str]:
+    """Return each method's number of trials: one line for all cases, or one for each if they differ."""
+    if cases[0].trials and all(each.trials == cases[0].trials for each in cases):
+        return [f"Tuning trials: {cases[0].trials}."]
+    return [f"Tuning trials in {each.label}: {each.trials}." for each in cases if each.trials]
 
 
 def _tuning_remarks(case: Case, report: Report) -> list[str]:

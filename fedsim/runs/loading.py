@@ -27,6 +27,9 @@ IDENTITY_FILE = "checkpoint/identity.json"
 DEPLOYMENT_FILE = "checkpoint/deployment.json"
 """How a deployment was started. Only deployments with this file can be resumed."""
 
+PAUSED, PRUNED = "paused", "pruned"
+"""Empty files in the folder ``checkpoint``: a study has paused the run; and it has decided that the run ends there."""
+
 
 def print_warning(line: str) -> None:
     """Print one line on the standard error stream. Within a run, its ``run.log`` gets the line, too."""
@@ -73,6 +76,11 @@ def is_complete(path: Path) -> bool:
         return "model_sha256" in read_mapping(path / "manifest.json")
     except FedsimError:
         return False
+
+
+def pause_status(path: Path | None) -> str | None:
+    """Return ``PRUNED`` or ``PAUSED`` for the directory of a run that a study has halted; None for others."""
+    return next((name for name in (PRUNED, PAUSED) if path and (path / "checkpoint" / name).exists()), None)
 
 
 def load_unfinished(path: Path) -> Run:
@@ -174,10 +182,21 @@ def member_statuses(folder: Path) -> dict[str, str]:
 
 
 def run_statuses(runs: Sequence[Run]) -> list[str]:
-    """Return ``complete``, ``unfinished`` or ``failed`` for each run. Only the index of a sweep records a failure."""
+    """Return ``complete``, ``failed``, a :func:`pause_status` or ``unfinished`` for each run.
+
+    Only the index of a sweep records a failure.
+    """
     folders = {run.path.parent for run in runs if run.path and not run.finished}
     failed = {each / name for each in folders for name, status in member_statuses(each).items() if status == "failed"}
-    return ["complete" if run.finished else "failed" if run.path in failed else "unfinished" for run in runs]
+
+    def status(run: Run) -> str:
+        if run.finished:
+            return "complete"
+        if run.path in failed:
+            return "failed"
+        return pause_status(run.path) or "unfinished"
+
+    return [status(run) for run in runs]
 
 
 def without_results(folder: Path) -> dict[str, str]:

@@ -48,6 +48,7 @@ from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory, check_free
+from fedsim.runs.storage.pause import PausedError
 from fedsim.runs.storage.recompute import LACKS_CHANGES, announce, must_recompute, redirect
 from fedsim.runs.storage.recorder import Recorder, checkpoint_folder
 from fedsim.runs.storage.resuming import check_resumable, stored_kernel
@@ -333,6 +334,8 @@ def run_recorded(
     observers = [recorder.on_instant, *([] if observer is None else [observer])]
     if type(tracker) is not Tracker:  # this class ignores the metrics, and a call in every instant takes time
         observers.append(tracking.on_instant)
+    if pause := getattr(recorder.schedule, "_fedsim_pause", None):
+        observers.append(pause.observer(recorder.pause))
     try:
         if resume:
             recorder.resume(sim)
@@ -364,6 +367,8 @@ def run_recorded(
             return run
         except Interrupted as interruption:
             raise Interrupted(recorder.interrupt(sim), interruption.signal) from None
+        except PausedError:
+            raise
         except PoolLostError as error:
             other_pool = " pool=inline" if sim.clock == "virtual" else ""
             raise SimulationError(recorder.interrupt(sim, f"{error}: stopped", other_pool)) from None

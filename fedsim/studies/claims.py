@@ -100,7 +100,7 @@ def claim_conditions(claim: Claim, study: Study) -> dict[str, Any]:
         found |= {"target": study.targets[:1], "in_a_row": study.in_a_row}
     methods = [each for each in study.methods if each.label in (claim.method, *claim.against)]
     if any(each.grid for each in methods):
-        found["tuning"] = study.tuning_seeds, study.by, study.tuning_metric
+        found["tuning"] = study.tuning_seeds, study.by, study.tuning_metric, *study.search_options.items()
     found |= {f"method {each.label}": each for each in methods}
     found["chosen"] = [
         values[each.label] for values in study.chosen.values() for each in methods if each.label in values

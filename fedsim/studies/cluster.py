@@ -10,6 +10,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, PoolLostError
 from fedsim.pool.job import warn_if_temporary
 from fedsim.runs import print_warning
+from fedsim.runs.storage.pause import Pause
 from fedsim.studies.launch import folders_of
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.cluster import ClusterRun, Inputs, join, run_on_cluster
@@ -33,15 +34,17 @@ class ClusterLaunch:
     _joined: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
     """Has the address once it has worked. A later failure is then no mistake of the user."""
 
-    def __call__(self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
-        """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``.
+    def __call__(
+        self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str], pause: Pause | None = None
+    ) -> None:
+        """Run what is not complete in ``folder``, up to a ``pause``. ``columns`` are those of its ``index.csv``.
 
         Raises:
             PoolLostError: if the cluster's head is gone.
         """
         paths, index, inputs = folders_of(runs, folder), Index(folder, columns), Inputs()
         waiting = [
-            ClusterRun(paths[run.name], run.config, run.choices, run.overrides)
+            ClusterRun(paths[run.name], run.config, run.choices, run.overrides, pause=pause)
             for run in _incomplete(runs, paths, inputs)
         ]
         if not waiting:

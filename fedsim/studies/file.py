@@ -15,7 +15,7 @@ from fedsim.configuration.included_studies import included_studies
 from fedsim.configuration.inheritance import merged
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.checks import check_choice, check_int, check_number, suggest
+from fedsim.core.checks import check_bool, check_choice, check_int, check_number, suggest
 from fedsim.core.costs import limited_costs
 from fedsim.core.directions import DIRECTIONS
 from fedsim.core.errors import ConfigError
@@ -57,7 +57,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     Args:
         content: the mapping.
         changes: values that replace shared settings, the budget, ``target``, ``scenarios``, ``vary``, the values of
-            the varied setting, or with ``seed`` the final seeds.
+            the varied setting, a key of ``tuning``, or with ``seed`` the final seeds.
 
     Raises:
         ConfigError: naming the wrong key.
@@ -80,6 +80,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         if changes.pop(f"~{key}", ...) is not ...:
             content.pop(key, None)
     content |= {key: changes.pop(key) for key in whole if key in changes}
+    tuning = _tuning(content.get("tuning"), changes)
     vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
     for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
         if key in changes:
@@ -90,7 +91,6 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     if not methods:
         raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
     seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
-    tuning = _mapping("tuning", content.get("tuning"), ("seeds", "by", "metric"))
     metric, better = content.get("metric"), content.get("better")
     scenarios = {
         label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=not has_new_target)
@@ -126,6 +126,8 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         title=_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
+        extend=check_int("tuning.extend", tuning.get("extend", 0), minimum=0),
+        prune=check_bool("tuning.prune", tuning.get("prune", False)),
     )
     if (baseline := content.get("baseline")) is not None:
         study = replace(study, baseline=check_choice("baseline", str(baseline), [each.label for each in methods]))
@@ -258,6 +260,14 @@ def _vary(value: Any, changes: dict[str, Any]) -> dict[str, list[Any]]:
                 _budget({key: each})
         vary[key] = values
     return vary
+
+
+def _tuning(value: Any, changes: dict[str, Any]) -> dict[str, Any]:
+    """Return the section ``tuning``. Values of the command line move here from ``changes``."""
+    tuning = _mapping("tuning", value)
+    for key in [key for key in changes if key.startswith("tuning.")]:
+        tuning[key.removeprefix("tuning.")] = plain(changes.pop(key))
+    return _mapping("tuning", tuning, ("seeds", "by", "metric", "extend", "prune"))
 
 
 def _chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict[str, Any]]]:

@@ -20,6 +20,7 @@ from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.core.errors import error_text, user_traceback
 from fedsim.core.shell import quoted
 from fedsim.runs import Run, is_complete, load, print_warning
+from fedsim.runs.storage.pause import Pause
 from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import PlannedRun
 from fedsim.studies.result import TUNING
@@ -54,15 +55,17 @@ class Launch:
         self.final_runs = 0
         """The number of runs after the tuning, for the estimate of the study's time."""
 
-    def __call__(self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str]) -> None:
-        """Run what is not complete in ``folder``. ``columns`` are the settings for its ``index.csv``."""
+    def __call__(
+        self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str], pause: Pause | None = None
+    ) -> None:
+        """Run what is not complete in ``folder``, up to a ``pause``. ``columns`` are those of its ``index.csv``."""
         config = compose([*self._overrides, f"hydra.sweep.dir={quoted(folder, literally=True)}"], RunMode.MULTIRUN)
         with open_dict(config):
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
         runs = continue_shorter(runs, paths, folder)
-        runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose), MemberChecks()
-        runner.final_runs = self.final_runs if folder.name == TUNING else 0
+        runner, checks = MemberRunner(self._allow_changes, verbose=self._verbose, pause=pause), MemberChecks()
+        runner.final_runs = self.final_runs if folder.name == TUNING and pause is None else 0
         doubts: list[str] = []
         if plugin_choice(config, "launcher") != "fedsim":  # fedsim's launcher does the same
             for each in runs:

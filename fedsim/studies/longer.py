@@ -12,6 +12,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, load_all, print_warning
+from fedsim.runs.loading import pause_status
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.members import Action, next_action
@@ -23,7 +24,7 @@ def continue_shorter(runs: Sequence[PlannedRun], paths: Mapping[str, Path], fold
     kept = sorted({each.parents[1] for each in folder.glob("[!.]*/checkpoint/checkpoint-*")})
     stored = {each.path: each for each in load_all(kept, lambda _: None, unfinished=True)}
     # The copy of a run that the study still needs would be taken for that run.
-    sources = [each for path, each in stored.items() if path not in paths.values()]
+    sources = [each for path, each in stored.items() if path not in paths.values() and not pause_status(path)]
     checks, continued = MemberChecks(), {}
     for run in runs:
         path = paths[run.name]

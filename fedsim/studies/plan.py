@@ -129,6 +129,13 @@ class Plan:
             runs.append(PlannedRun(f"{readable}_seed{seed}_{digest}", overrides, config, choices))
         return runs
 
+    def add(self, method: Method, point: Mapping[str, Any]) -> None:
+        """Check a combination beyond a method's grid, for :meth:`runs`; raise a ConfigError if it cannot run."""
+        try:
+            self._add(method, point)
+        finally:
+            self._checks.forget_data()
+
     def _add(self, method: Method, point: Mapping[str, Any]) -> None:
         """Fit and check a run. Only the loaded data show whether the inherited settings ``OF_IMAGES`` fit them."""
         rejected: set[str] = set()

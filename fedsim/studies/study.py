@@ -117,6 +117,14 @@ class Study:
     has_default_tuning: bool = field(default=False, compare=False, repr=False)
     """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
     limitations: Sequence[Limitation] = field(default=(), compare=False)
+    extend: int = 0
+    """How many values the tuning may add to each key of a grid."""
+    prune: bool = False
+
+    @property
+    def search_options(self) -> dict[str, int]:
+        """``extend`` and ``prune`` as in a file, without those that are off."""
+        return {key: value for key, value in (("extend", self.extend), ("prune", self.prune)) if value}
 
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.
@@ -132,6 +140,7 @@ class Study:
             if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
                 methods[each.label] = settings | {"grid": dict(each.grid)}
                 tuning = {"seeds": list(self.tuning_seeds), "by": self.by, "metric": self.tuning_metric}
+                tuning |= self.search_options
             elif all(label_in(each.label, case) in chosen for case in cases):
                 methods[each.label] = settings
                 for case in cases:

@@ -1,8 +1,8 @@
 """Makes the runs of a sweep or a study on a Ray cluster, each on one core, or one core and GPU, of any node.
 
 The nodes need no common file system: a run is written to a temporary folder of its node, and returned when it is
-complete. A run that is interrupted therefore starts again. A run is rejected if its node had other code of the user, or
-other data.
+complete or paused. A paused run is sent out again with its files, but one that is interrupted starts again. A run is
+rejected if its node had other code of the user, or other data.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
 from fedsim.runs import load, print_warning
+from fedsim.runs.loading import IDENTITY_FILE, pause_status
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
 from fedsim.runs.parts import named_code, objects_of
 from fedsim.runs.preparation.prepare import starting_model
@@ -36,9 +37,10 @@ from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data
 from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.results import format_seconds
+from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.sweeps.checks import changed_files
 from fedsim.sweeps.index import Index
-from fedsim.sweeps.members import data_key
+from fedsim.sweeps.members import Action, data_key, next_action
 from fedsim.sweeps.repeating import print_repetition
 
 __all__: list[str] = []
@@ -59,6 +61,13 @@ class ClusterRun(NamedTuple):
     overrides: Sequence[str] = ()
     early_warnings: Sequence[str] = ()
     """Those from the composition of its settings."""
+    pause: Pause | None = None
+
+    def paused_files(self) -> dict[str, bytes]:
+        """Return the files from which the run goes on; none if it starts anew."""
+        if self.config["overwrite"] or not pause_status(self.path):
+            return {}
+        return _read_files(self.path)
 
     @property
     def gpus(self) -> int:
@@ -111,7 +120,8 @@ def run_on_cluster(
                     # have changed.
                     fresh = 1 in nodes or any(not name.startswith("fedsim.") for _, name in named_code(run.config))
                     task = tasks[fresh].options(num_gpus=run.gpus)
-                    running[task.remote(run.early_warnings, run.config, run.choices, *surroundings)] = run
+                    arguments = run.config, run.choices, *surroundings, run.pause, run.paused_files()
+                    running[task.remote(run.early_warnings, *arguments)] = run
                 index.write()
                 ended = len(runs) - len(waiting) - len(running)
                 while not (done := ray.wait(list(running), num_returns=1, timeout=CHECK_SECONDS)[0]):
@@ -124,13 +134,14 @@ def run_on_cluster(
                     print_for_a_run(text, topic, verbose)
                 run = running.pop(done[0])
                 nodes[run.gpus].restart()
-                is_complete = _receive(result, run, inputs)
-                index.set(run.path.name, status="complete" if is_complete else "failed")
-                if not is_complete:
+                if not _receive(result, run, inputs):
+                    index.set(run.path.name, status="failed")
                     failed.append(run)
                     print_repetition(run.path.name, run.overrides, run.choices["pool"])
-                elif verbose:
-                    print(load(run.path).describe())
+                else:
+                    index.set(run.path.name, status=pause_status(run.path) or "complete")
+                    if verbose:
+                        print(load(run.path).describe())
                 status = f"{ended + 1} of {len(runs)} ended"
                 # Nodes do not report the progress within a run, so the pace is that of the ended runs alone.
                 if seconds := time_left(time.monotonic() - began, ended + 1, len(runs)):
@@ -202,7 +213,8 @@ def _run_with_warnings(early_warnings: Sequence[str], *arguments: Any) -> _Retur
 
 def _run_on_node(
     config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None,
-    settings: Mapping[str, Any] | None = None, readings: Readings | None = None,
+    settings: Mapping[str, Any] | None = None, readings: Readings | None = None, pause: Pause | None = None,
+    paused_files: Mapping[str, bytes] | None = None,
 ) -> dict[str, bytes] | str:  # fmt: skip
     """Make a run, and return the content of its files by relative path; or the user's frames and the error."""
     limit_threads(1)  # the task has reserved one core
@@ -215,11 +227,29 @@ def _run_on_node(
         try:
             assembly = Assembly({**config, "out": str(out)}, choices)
             (readings or Readings()).choose(assembly, None)
-            assembly.run()
+            assembly.checkpoint._fedsim_pause = pause
+            resume = False
+            if paused_files:
+                _write_files(out, paused_files)
+                resume = next_action(assembly, out, allow_changes=False) is Action.RESUME
+                assembly.overwrite = not resume
+            with contextlib.suppress(PausedError):
+                assembly.run(resume=resume)
         except Exception as error:  # user code may raise anything
             text = str(error) if isinstance(error, FedsimError) else f"{type(error).__name__}: {error_text(error)}"
             return user_traceback(error) + one_line(text)
-        return {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*") if path.is_file()}
+        return _read_files(out)
+
+
+def _read_files(folder: Path) -> dict[str, bytes]:
+    files = [each for each in folder.rglob("*") if each.is_file() and not each.is_symlink()]
+    return {str(each.relative_to(folder)): each.read_bytes() for each in files}
+
+
+def _write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
 
 
 def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> _Returned:
@@ -236,10 +266,12 @@ def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> _Retu
 
 
 def _receive(files: Mapping[str, bytes] | str, run: ClusterRun, inputs: Inputs) -> bool:
-    """Write the result of :func:`_run_on_node`, all files or none; return whether the run is complete."""
+    """Write the result of :func:`_run_on_node`, all files or none; return whether the run is complete or paused."""
     path = run.path
-    if not isinstance(files, str) and (others := inputs.differences(run, json.loads(files["manifest.json"]))):
-        files = f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
+    if not isinstance(files, str):
+        manifest = json.loads(files.get("manifest.json") or files[IDENTITY_FILE])
+        if others := inputs.differences(run, manifest):
+            files = f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
     if isinstance(files, str):
         frames, end, message = files.rpartition("\n")
         sys.stderr.write(frames + end)
@@ -248,9 +280,7 @@ def _receive(files: Mapping[str, bytes] | str, run: ClusterRun, inputs: Inputs) 
     try:
         with tempfile.TemporaryDirectory(prefix=".draft-", dir=path.parent) as temporary:
             draft = Path(temporary, "run")
-            for name, content in files.items():
-                (draft / name).parent.mkdir(parents=True, exist_ok=True)
-                (draft / name).write_bytes(content)
+            _write_files(draft, files)
             config = {**read_yaml(draft / "config.yaml"), "out": shown(path)}
             (draft / "config.yaml").write_text(yaml_text(config), encoding="utf-8")
             if path.exists():  # the caller has checked that it holds a run which may be replaced

@@ -16,7 +16,7 @@ from fedsim.core.files import MAXIMUM_TEXT, open_plain, read_yaml, write
 from fedsim.core.outputs import is_output
 from fedsim.legacy.settings import todays_key
 from fedsim.runs import find_setting, is_complete, load, print_warning
-from fedsim.runs.loading import MARKER
+from fedsim.runs.loading import MARKER, pause_status
 from fedsim.runs.parts import EXECUTION_KEYS
 from fedsim.runs.provenance.identity import (
     config_sha256,
@@ -46,7 +46,8 @@ class Index:
     """The table of a sweep, ``index.parquet`` and ``index.csv``: settings, status and results of its runs.
 
     It has a row for each run in the folder of the sweep: the members, and the runs of earlier sweeps. The status of a
-    run is ``waiting``, ``running``, ``complete``, ``failed``, or ``stopped`` if it can be resumed.
+    run is ``waiting``, ``running``, ``complete``, ``failed``, or ``stopped`` if it can be resumed. The tuning of a
+    study also has ``paused`` and ``pruned``.
 
     Args:
         folder: folder of the sweep.
@@ -133,7 +134,7 @@ class Index:
                 self.add(path.name, run.config, choices, "complete")
                 self._unfinished.discard(path.name)
             else:
-                self.add(path.name, run.config, choices, "running" if in_use(path) else "stopped")
+                self.add(path.name, run.config, choices, "running" if in_use(path) else pause_status(path) or "stopped")
                 self._unfinished.add(path.name)
 
     def _table(self, cell: Callable[[Any], Any]) -> pa.Table:

@@ -32,7 +32,7 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.limits import has_final_state
-from fedsim.runs.loading import MARKER
+from fedsim.runs.loading import MARKER, pause_status
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.changes import setting_changes
@@ -48,6 +48,7 @@ from fedsim.runs.provenance.identity import (
 from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
+from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
@@ -191,6 +192,8 @@ def _action_for(
             warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")
         return Action.SKIP
     if changed and not allow_changes:
+        if pause_status(path):  # the next part of a study may run on another kind of machine
+            return Action.REPLACE
         raise ConfigError(
             f"{path}: code or versions have changed since it was started ({changed}); to continue it nevertheless, add "
             f"--allow-changes; to start it again, delete it{redo}"
@@ -250,6 +253,7 @@ class MemberRunner:
         final_runs: while a study tunes, the number of runs that follow, for the estimate of its time.
         shown: the warnings that the command has printed.
         early_warnings: those from the composition of each member's settings, for its ``run.log``.
+        pause: where a study halts the members; None to run them to their end.
     """
 
     allow_changes: bool = False
@@ -267,10 +271,11 @@ class MemberRunner:
     final_runs: int = 0
     shown: Collection[str] = field(default_factory=shown_texts)
     early_warnings: dict[MemberKey, Sequence[str]] = field(default_factory=dict)
+    pause: Pause | None = None
 
     @run_warnings()
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
-        """Execute the actions that :func:`next_action` returns, until the member is complete.
+        """Execute the actions that :func:`next_action` returns, until the member is complete or paused.
 
         Args:
             config: the configuration of the member, including the section ``hydra``.
@@ -303,8 +308,11 @@ class MemberRunner:
                 time.sleep(WAIT_SECONDS)
                 continue
             assembly.overwrite = action is Action.REPLACE
+            assembly.checkpoint._fedsim_pause = self.pause
             try:
                 run = assembly.run(observer, resume=action is Action.RESUME, allow_changes=self.allow_changes)
+            except PausedError:
+                return None
             except ConfigError:
                 # Another process may have started the member after `next_action` had read its folder. Then the next
                 # action is a different one now, and the loop continues with this action. Otherwise the error is real.

@@ -29,7 +29,7 @@ class RunList(list[Run]):
     - each setting that varies, by its key. It is missing where it is null or has no effect. A list is a text such as
       ``[64, 32]``. The settings ``round``, ``updates``, ``bytes`` and ``joules`` are called ``setting.round`` and so
       on, because results have these names.
-    - ``status``: ``complete``, ``unfinished`` or ``failed``; ``run``: the run directory.
+    - ``status``: ``complete``, ``unfinished``, ``failed``, ``paused`` or ``pruned``; ``run``: the run directory.
     """
 
     _kept: tuple[str, ...] = ()

@@ -22,7 +22,7 @@ from fedsim.runs.results import read_mapping
 CASE_LIST = "cases.json"
 """Name of the file in which a study lists its cases. Their runs are in ``GROUP_LIST``."""
 
-_LATER_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label")
+_LATER_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
 """Keys of a case that the lists of earlier releases lack."""
 
 CLAIM_COSTS = {cost.ranked.key if cost.ranked else name: cost.column for name, cost in limited_costs().items()}
@@ -67,6 +67,7 @@ class Case:
         name: the name of the study, by its file.
         setting_label: the user's text for the varied setting in figures; empty for its key.
         limitations: the texts of those of the study that hold in this case.
+        trials: how many combinations each method has tried, such as ``FedAvg 4 (1 added)``; empty without tuning.
     """
 
     scenario: str = ""
@@ -87,6 +88,7 @@ class Case:
     rank_by: str = ""
     setting_label: str = ""
     limitations: Sequence[str] = ()
+    trials: str = ""
 
     @property
     def label(self) -> str:

@@ -35,6 +35,7 @@ from fedsim.legacy.migrations import FORMAT, FormatError, format_of
 from fedsim.legacy.names import find_stored, stored_module
 from fedsim.runs.disk_space import CHECKPOINTS_ON_DISK, LARGEST_RESERVE
 from fedsim.runs.storage.given_objects import GivenObjects
+from fedsim.runs.storage.pause import Pause
 from fedsim.runs.storage.serialization import KIND, CheckpointError, Packer, Restorer, empty_packed
 
 logger = logging.getLogger("fedsim")
@@ -80,6 +81,8 @@ class CheckpointSchedule:
 
     keep_final = False  # for subclasses with a constructor of their own
     _fedsim_is_auto = False
+    _fedsim_pause: Pause | None = None
+    """Where a study halts the run. It is no setting, so that ``fedsim resume`` runs to the end."""
 
     def __init__(
         self,

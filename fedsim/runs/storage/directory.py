@@ -30,7 +30,7 @@ from fedsim.core.files import (
 from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.outputs import is_output
 from fedsim.pool.job import warn_if_temporary
-from fedsim.runs.loading import MARKER
+from fedsim.runs.loading import MARKER, PAUSED, PRUNED
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -55,7 +55,7 @@ RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.pa
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links|sites)\.parquet/{PART.pattern}"
-    r"|checkpoint/(identity\.json|signature|reserve|tracked|checkpoint-\d{6,}|state-[0-9a-f]{32})"
+    r"|checkpoint/(identity\.json|signature|reserve|tracked|paused|pruned|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?(own_models|architectures)/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
     r"|best_model\.safetensors"
@@ -242,6 +242,16 @@ class RunDirectory:
             file.unlink()
         with contextlib.suppress(OSError):  # the user may have put a file there
             (self.path / "checkpoint").rmdir()
+
+
+def mark_pause(path: Path, status: str | None) -> None:
+    """Set the :func:`~fedsim.runs.loading.pause_status` of an unfinished run."""
+    for name in (PRUNED, PAUSED):
+        file = path / "checkpoint" / name
+        if name != status:
+            file.unlink(missing_ok=True)
+        elif not file.exists():
+            write(file, [])
 
 
 def check_free(path: Path, overwrite: bool) -> None:
