@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
-from torch.func import functional_call, grad_and_value, vmap
+from torch.func import functional_call, vjp, vmap
 from typing_extensions import override
 
 from fedsim.core import step_losses
@@ -352,7 +352,6 @@ class Vmapped(Engine):
         self.loss, self._computing = problem.loss, problem.computing
         self.inputs, self.targets = problem.inputs.to(device), problem.targets.to(device)
         self.module = copy_to_device(problem.module, torch.device(device))
-        self._gradients = vmap(grad_and_value(self._loss))
 
     def can_stack(self) -> bool:
         """Return whether ``vmap`` can run the module, and the padding of a batch leaves its gradient as it is.
@@ -365,7 +364,7 @@ class Vmapped(Engine):
         scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)
         short = Batch(rows[:, :2], scale[:, :2])
         exact = copy.copy(self)  # autocast would hide small effects in its rounding errors
-        exact.precision, exact._gradients = "float32", vmap(grad_and_value(exact._loss))
+        exact.precision = "float32"
         alone, padded = x.new_empty(x.shape), x.new_empty(x.shape)
         try:
             with reproducible(x.device):
@@ -406,10 +405,18 @@ class Vmapped(Engine):
         flat = batch.examples.reshape(-1)
         inputs = self.inputs.index_select(0, flat).view(k, size, *self.inputs.shape[1:])
         targets = self.targets.index_select(0, flat).view(k, size, *self.targets.shape[1:])
-        gradients, losses = self._gradients(x[:k], inputs, targets, batch.scale[:, :, 0])
+        gradients, losses = vmap(self._gradient_and_loss)(x[:k], inputs, targets, batch.scale[:, :, 0])
         out[:k].copy_(gradients)
         if collector := step_losses.wanted():
             collector.add(losses)
+
+    def _gradient_and_loss(self, x: Tensor, *batch: Tensor) -> tuple[Tensor, Tensor]:
+        # torch.func.grad would build a graph of the gradient, which doubles the operations and the memory of a ResNet.
+        # Autograd outside of vmap needs a fifth fewer operations than this, but twice the memory. It also hides
+        # `requires_grad` from the module, whose hooks on activations would silently be skipped.
+        loss, backward, *_ = vjp(lambda x: self._loss(x, *batch), x)
+        (gradient,) = backward(torch.ones_like(loss), retain_graph=False, create_graph=False)
+        return gradient, loss
 
     def _loss(self, x: Tensor, inputs: Tensor, targets: Tensor, scale: Tensor) -> Tensor:
         """Return the loss of one client at ``x [d]``, with the factors ``scale [size]`` for its examples."""
