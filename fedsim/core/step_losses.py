@@ -40,6 +40,9 @@ class StepLosses:
 
         It is computed for many steps at once, because a call of torch in each step would slow down small models.
         """
+        if not logits.is_cpu:  # the conversion would wait for the GPU
+            self.add(torch.nn.functional.cross_entropy(logits, labels, reduction="none").mean(dtype=torch.float64))
+            return
         self._logits.append((logits, labels))
         self.rows_in_step = 0
         if len(self._logits) >= _STEPS_AT_ONCE:
@@ -61,7 +64,8 @@ class StepLosses:
             weights: its weight in the mean, ``[k, size, 1]``. Neither may change.
         """
         waiting, k = self._probabilities, self.rows_in_step
-        if len(waiting) >= _STEPS_AT_ONCE or (waiting and waiting[0][1].shape[1] != weights.shape[1]):
+        is_full = len(waiting) >= _STEPS_AT_ONCE and weights.is_cpu
+        if is_full or (waiting and waiting[0][1].shape[1] != weights.shape[1]):
             self._convert_probabilities()
         waiting.append((of_labels, weights) if weights.shape[0] == k else (of_labels[:k], weights[:k]))
         self.rows_in_step = 0
@@ -74,6 +78,10 @@ class StepLosses:
         self.totals[:, 0] += np.bincount(rows, losses, len(self.totals))
         self.totals[:, 1] += np.bincount(rows, minlength=len(self.totals))
         self._probabilities.clear()
+
+    def of_only_step(self) -> Tensor | float:
+        """Return the loss of a single task's single step, without waiting for a GPU; 0 if there is none."""
+        return self._losses[0].float() if self._losses else self.means()[0] or 0.0
 
     def means(self) -> list[float | None]:
         """Return the mean loss of each row; None for rows without any."""

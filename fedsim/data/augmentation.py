@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,7 +11,9 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedsim.core.checks import check_choice
+from fedsim.core.device_copies import mirrored
 from fedsim.core.errors import ConfigError
+from fedsim.data.batches import moved
 from fedsim.data.labels import IGNORED
 
 AUGMENTATIONS = ("crop", "flip")
@@ -52,17 +55,19 @@ def augmented(images: Tensor, targets: Tensor, names: Sequence[str], seed: int) 
     )
     if "flip" in names:
         columns = columns.where(torch.rand(n, 1, generator=generator) < 0.5, columns.flip(1))
-    pixels = (rows[:, :, None] * (size[1] + 2 * borders[1]) + columns[:, None, :]).view(n, 1, -1).to(images.device)
+    rows, columns = moved((rows, columns), images.device)
 
-    def moved(batch: Tensor, padding: int) -> Tensor:
+    def cut(batch: Tensor, rows: Tensor, columns: Tensor, padding: int = 0) -> Tensor:
+        pixels = (rows[:, :, None] * (size[1] + 2 * borders[1]) + columns[:, None, :]).view(n, 1, -1)
         padded = functional.pad(batch, (borders[1], borders[1], borders[0], borders[0]), value=padding)
         channels = padded.reshape(n, -1, padded.shape[-2] * padded.shape[-1])
         return channels.gather(2, pixels.expand(-1, channels.shape[1], -1)).view(batch.shape)
 
     if targets.ndim < 3:
-        return moved(images, 0), targets
+        return cut(images, rows, columns), targets
     if targets.shape[-2:] != size:
         raise ConfigError(
             f"data.augment: masks {list(targets.shape[1:])} must have the size of their images, {list(size)}"
         )
-    return moved(images, 0), moved(targets, IGNORED if targets.dtype is torch.int64 else 0)
+    cut_masks = partial(cut, padding=IGNORED if targets.dtype is torch.int64 else 0)
+    return cut(images, rows, columns), mirrored(cut_masks, targets, rows, columns)

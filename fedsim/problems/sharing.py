@@ -108,11 +108,15 @@ class Sharing:
             shared: the shared items ``[d]``.
             private: the private items ``[q]``; None for their initial values.
         """
-        new = torch.empty_like(self.initial)
+        new = torch.empty_like(self.initial, device=shared.device)
         for place, among, is_private in self._stretches:
             source = private if is_private else shared
             new[place] = self.initial[place] if source is None else source[among]
         return new
+
+    def private_part(self, whole: Tensor) -> Tensor:
+        """Return a copy of the private items ``[q]`` of a whole vector, which must have some."""
+        return torch.cat([whole[place] for place, _, is_private in self._stretches if is_private])
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
@@ -152,7 +156,7 @@ class Sharing:
         converted = dict(tensors)
         for name, tensor in tensors.items():
             if tensor.shape[-1:] == (self.parameter_count,):
-                shared_statistics = statistics[self._shared_statistics].to(tensor.dtype)
+                shared_statistics = statistics[self._shared_statistics].to(tensor)
                 last = shared_statistics.expand(*tensor.shape[:-1], -1)
                 parts = [tensor[..., place] for place, _ in self._shared_parameters()]
                 converted[name] = torch.cat((*parts, last), dim=-1)

@@ -19,6 +19,7 @@ import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from operator import getitem
 from typing import Any, ClassVar
 
 import numpy as np
@@ -32,6 +33,7 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.client.context import ExampleChange
 from fedsim.core.checks import check_bool, check_choice, check_number, check_optional_int, without_omegaconf
+from fedsim.core.device_copies import mirrored, with_mirror
 from fedsim.core.directions import assume_direction, check_better, direction_of_target
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw, Randomness, needs_seeding
@@ -580,7 +582,7 @@ class Supervised(LabelledProblem):
     def to_device(self, device: torch.device) -> Supervised:
         other = self._with_gradients(evaluator_of(self).gradients_on(device))
         other._forget_client()
-        other.train_x, other.train_y = self.train_x.to(device), self.train_y.to(device)
+        other.train_x, other.train_y = self.train_x.to(device), with_mirror(self.train_y.to(device), self.train_y)
         return other
 
     def _with_gradients(self, gradients: Gradients) -> Supervised:
@@ -782,7 +784,7 @@ class Supervised(LabelledProblem):
             return stored.read(self.rows(client), seed) if stored.is_lazy and not has_own else self.examples(client)
         if has_own:  # a subclass may return other examples than those of `rows`
             return example_set(*self.examples(client)).read(moved(batch, self.train_x.device))
-        return stored.read(self.rows(client)[stored.placed(batch)], seed)
+        return stored.read(mirrored(getitem, self.rows(client), stored.placed(batch)), seed)
 
     @override
     def computing_objects(self) -> Iterable[object]:

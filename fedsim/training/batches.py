@@ -24,6 +24,7 @@ from torch import Tensor
 from fedsim.client.context import ExampleChoice
 from fedsim.core.process.threads import stop_if_cancelled
 from fedsim.core.randomness import Randomness
+from fedsim.data.batches import moved
 
 Integers: TypeAlias = NDArray[np.int64]
 
@@ -156,7 +157,7 @@ class StackBatches:
         for examples, counts, running in self._array_blocks():
             stop_if_cancelled()
             scale = self._scale(counts, like)
-            yield Block(torch.from_numpy(examples).to(like.device), scale, torch.from_numpy(running))
+            yield Block(moved(torch.from_numpy(examples), like.device), scale, torch.from_numpy(running))
 
     def unpadded(self) -> Iterator[Tensor]:
         """Yield the examples of each step without padding, for a stack of one client."""
@@ -287,7 +288,8 @@ class StackBatches:
         if counts.min() == counts.max() == self.padded_size:
             return like.new_full((1, 1, 1, 1), 1.0 / self.padded_size).expand(shape)
         scale = np.where(np.arange(self.padded_size) < counts[:, :, None], 1.0 / counts[:, :, None], 0.0)
-        return torch.from_numpy(scale).to(like).unsqueeze(3)
+        there: Tensor = moved(torch.from_numpy(scale).to(like.dtype), like.device)
+        return there.unsqueeze(3)
 
 
 def _begins(sizes: Integers) -> Integers:

@@ -22,6 +22,7 @@ from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.step_losses import StepLosses, collecting
 from fedsim.core.vectors import aligned_stack, is_aligned
+from fedsim.data.batches import moved
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
 from fedsim.problems.client_loss import TaskLoss
@@ -30,7 +31,7 @@ from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
 from fedsim.training.large_steps import LargeSteps, StepsInC, StepsInPieces, is_dense
 from fedsim.training.native import NativeEngine
-from fedsim.training.stacks import on_device, stacked, start_vectors
+from fedsim.training.stacks import stacked, start_vectors
 from fedsim.training.tasks import TaskInput
 
 LARGE = 2**18
@@ -81,8 +82,8 @@ class StackContext(Context):
     ) -> None:
         self._downloaded = start_vectors(tasks).to(device)
         self._writable_start: Tensor | None = None
-        self.message = on_device(stacked([task.message for task in tasks]), device)
-        self.state = on_device(stacked([task.state for task in tasks]), device)
+        self.message = stacked([task.message for task in tasks], device)
+        self.state = stacked([task.state for task in tasks], device)
         self.lr = torch.tensor([[task.lr] for task in tasks], dtype=self._downloaded.dtype, device=device)
         self.steps = batches.steps.copy()
         self.running = len(tasks)
@@ -266,7 +267,7 @@ class ProblemContext(StackContext):
     def layer_inputs(self, x: Tensor) -> Sequence[LayerInputs]:
         if self._closed_form is None or self._closed_form.examples_of is None:
             return super().layer_inputs(x)
-        examples = self._closed_form.examples_of(self.clients)[self._batch].to(x.device)
+        examples = moved(self._closed_form.examples_of(self.clients)[self._batch], x.device)
         scale = x.new_full((1, len(examples), 1), 1.0 / len(examples))
         return self._closed_form.mean_inputs(x, Batch(examples.unsqueeze(0), scale))
 
@@ -441,7 +442,7 @@ class EngineContext(StackContext):
         if self._engine.examples_of is None:
             return
         for row in range(len(clients)):
-            examples = self._engine.examples_of(clients[row : row + 1])[part].to(x.device)
+            examples = moved(self._engine.examples_of(clients[row : row + 1])[part], x.device)
             if len(examples):
                 batch = Batch(examples.unsqueeze(0), x.new_full((1, len(examples), 1), 1.0 / len(examples)))
                 with collecting(None):

@@ -21,7 +21,7 @@ def start_vectors(tasks: Sequence[TaskInput]) -> Tensor:
 def split_rows(stacks: Any, what: str, count: int, copies: bool = True) -> list[dict[str, Tensor]]:
     """Return the rows of named stacks ``[count, ...]``, as one dict of tensors for each task.
 
-    The tensors of different tasks never share memory.
+    In main memory, the tensors of different tasks never share memory. Rows on a GPU are views, for :func:`on_device`.
 
     Args:
         stacks: the stacks that a local rule has returned.
@@ -47,8 +47,9 @@ def split_rows(stacks: Any, what: str, count: int, copies: bool = True) -> list[
         copies = len(addresses) < len(stacks)
     rows: list[dict[str, Tensor]] = [{} for _ in range(count)]
     for name, stack in stacks.items():
+        is_copied = copies and stack.is_cpu
         for tensors, row in zip(rows, stack.detach().unbind(), strict=True):
-            tensors[str(name)] = torch.clone(row, memory_format=torch.contiguous_format) if copies else row
+            tensors[str(name)] = torch.clone(row, memory_format=torch.contiguous_format) if is_copied else row
     return rows
 
 
@@ -60,17 +61,28 @@ def finite_rows(stacks: Mapping[str, Tensor], count: int) -> list[bool | None]:
     is_finite = torch.ones(count, dtype=torch.bool)
     for stack in stacks.values():
         if stack.is_floating_point() and stack.numel():
-            is_finite &= torch.isfinite(stack.detach().reshape(count, -1).sum(1))
+            is_finite &= torch.isfinite(stack.detach().reshape(count, -1).sum(1)).cpu()
     return [True if each else None for each in is_finite.tolist()]
 
 
 def on_device(tensors: Any, device: torch.device | str) -> Any:
-    """Return named tensors on a device. Other values are returned unchanged, for :func:`split_rows` to reject."""
+    """Return named tensors on a device, contiguous. Other values are returned unchanged."""
     if not isinstance(tensors, Mapping):
         return tensors
-    return {name: each.to(device) if isinstance(each, Tensor) else each for name, each in tensors.items()}
+    return {name: each.contiguous().to(device) if isinstance(each, Tensor) else each for name, each in tensors.items()}
 
 
-def stacked(rows: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
-    """Return the named tensors of ``n`` tasks as named stacks ``[n, ...]``."""
-    return {name: torch.stack([row[name] for row in rows]) for name in rows[0]}
+def stacked(rows: Sequence[Mapping[str, Tensor]], device: torch.device | None = None) -> dict[str, Tensor]:
+    """Return the named tensors of ``n`` tasks as new named stacks ``[n, ...]``, optionally on another device."""
+    if device is None or device.type == "cpu":
+        return {name: torch.stack([row[name] for row in rows]) for name in rows[0]}
+    return {name: _uploaded([row[name] for row in rows], device) for name in rows[0]}
+
+
+def _uploaded(tensors: Sequence[Tensor], device: torch.device) -> Tensor:
+    """Return a stack on a GPU, without one in main memory. A tensor that several tasks share is uploaded once."""
+    stack = torch.empty(len(tensors), *tensors[0].shape, dtype=tensors[0].dtype, device=device)
+    there: dict[int, Tensor] = {}
+    for row, tensor in zip(stack, tensors, strict=True):
+        there[id(tensor)] = row.copy_(there.get(id(tensor), tensor))
+    return stack

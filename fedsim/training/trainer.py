@@ -36,11 +36,13 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.client.numbers import Numbers, unplanned, with_numbers
 from fedsim.client.sgd import TRAINING_METHODS, has_users_correction
+from fedsim.core.device_copies import Uploads
 from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
 from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.process import HeapGaps, keep_freed_vectors
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
 from fedsim.core.step_losses import collecting
+from fedsim.core.vectors import all_finite
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.features import features_of
@@ -115,6 +117,7 @@ class GroupTrainer(Trainer):
         vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
         keep_freed_vectors(vector_bytes)
         self._gaps = HeapGaps(vector_bytes)
+        self._upload_start, self._upload_mask = Uploads(self.device), Uploads(self.device)
         self.engines = tuple(engines)
         self._has_losses = isinstance(problem, Supervised)
         """Whether steps compute losses. Other problems only compute gradients, or evaluate their training loss."""
@@ -270,7 +273,7 @@ class GroupTrainer(Trainer):
         try:
             with self._seeded(info, tasks), collecting(context.step_losses if self._has_losses else None):
                 rule = with_numbers(info.rule, tasks[0].numbers)  # a copy, so that other tasks miss what it assigns
-                payload = on_device(context.run(rule), "cpu")
+                payload = context.run(rule)
                 drawn = len(tasks) > 1 and info.runs_user_code and has_drawn(STACK_SEED, self.device)
             if context.has_raised_steps:
                 warn_once(
@@ -308,29 +311,28 @@ class GroupTrainer(Trainer):
         With ``problem.sharing``, the server has only a part of the model, and each client's state has the private part.
         Local rules train whole models, so both parts are joined.
         """
+        if self.device.type != "cpu":
+            tasks = [replace(task, start=self._upload_start(task.start)) for task in tasks]
         sharing = self.problem.sharing
         if sharing is None:
             return self._context_of_models(tasks, batches)
         if sharing.private_names:
             wholes = [sharing.whole(task.start, task.state.get(PRIVATE)) for task in tasks]
         else:  # training only reads them
-            wholes = [task.start.to(sharing.initial) for task in tasks]
+            wholes = [task.start.to(sharing.initial.dtype) for task in tasks]
         parameters = [each[: sharing.parameter_count] for each in wholes]
         statistics = torch.stack([each[sharing.parameter_count :] for each in wholes])
         tasks = [
-            replace(
-                task,
-                start=start,
-                message=sharing.to_client(task.message),
-                state=sharing.to_client({name: x for name, x in task.state.items() if name != PRIVATE}),
-            )
+            replace(task, start=start, state={name: x for name, x in task.state.items() if name != PRIVATE})
             for task, start in zip(tasks, parameters, strict=True)
         ]
         context = self._context_of_models(tasks, batches)
+        for stacks in (context.message, context.state):
+            stacks.update(sharing.to_client({name: x for name, x in stacks.items() if x.ndim > 1}))
         if statistics.numel():
-            context.statistics = statistics.to(self.device)
+            context.statistics = statistics
         if sharing.private_parameters:
-            context.private = sharing.is_private.to(self.device)
+            context.private = self._upload_mask(sharing.is_private)
         return context
 
     def _context_of_models(self, tasks: Sequence[TaskInput], batches: StackBatches) -> StackContext:
@@ -388,7 +390,7 @@ class GroupTrainer(Trainer):
 
         Args:
             tasks: the tasks of the first rows. If there is one more row, it is a copy of a single task.
-            payload: the tensors that the local rule has returned, in main memory.
+            payload: the tensors that the local rule has returned.
             context: the context of the stack, with the clients' new state.
 
         Raises:
@@ -396,7 +398,7 @@ class GroupTrainer(Trainer):
         """
         rows = len(context.clients)
         payloads = split_rows(payload, "the payload", rows, copies=False)
-        states = split_rows(on_device(context.state, "cpu"), "ctx.state", rows)
+        states = split_rows(context.state, "ctx.state", rows)
         finite: Sequence[bool | None] | None = context.finite
         if self.problem.sharing is not None:
             finite = [None] * rows  # the statistics have not been checked
@@ -404,6 +406,10 @@ class GroupTrainer(Trainer):
                 payloads[row], states[row] = self._split_private(payloads[row], states[row], context, row)
         elif finite is None or self._info(tasks[0]).overrides_training:  # the rule may change checked tensors
             finite = finite_rows(payload, rows)
+        if self.device.type != "cpu":
+            if self.problem.sharing is not None:  # otherwise the simulation would check them in main memory
+                finite = [all(map(all_finite, each.values())) or None for each in payloads]
+            payloads, states = ([on_device(each, "cpu") for each in named] for named in (payloads, states))
         steps: list[int] = np.asarray(context.steps, dtype=np.int64).tolist()
         group_size = max(len(tasks), self._minimum_group_size)
         losses = context.step_losses.means() if self._has_losses else [None] * rows
@@ -430,10 +436,10 @@ class GroupTrainer(Trainer):
         assert sharing is not None
         has_only_full_passes = context.step < 0 and context.full_pass_statistics is not None
         of_stack = context.full_pass_statistics if has_only_full_passes else context.statistics
-        statistics = (context.lr.new_empty(0) if of_stack is None else of_stack[row]).cpu()
+        statistics = context.lr.new_empty(0) if of_stack is None else of_stack[row]
         payload, state = sharing.to_server(payload, statistics), sharing.to_server(state, statistics)
         if len(sharing.private_positions):
-            state[PRIVATE] = torch.cat([context.end[row].cpu(), statistics])[sharing.private_positions]
+            state[PRIVATE] = sharing.private_part(torch.cat([context.end[row].to(self.device), statistics]))
         return payload, state
 
     def _failed_result(self, task: TaskInput, step: int, error: BaseException) -> TaskResult:
@@ -529,7 +535,7 @@ class GroupTrainer(Trainer):
         """Train a stack, and return the payload and state of its last task, optionally after its change of ``x``."""
         context = self._make_context(tasks, self._make_batches(tasks))
         with seeded(STACK_SEED, self.device):
-            payload = on_device(context.run(copy.copy(rule)), "cpu")
+            payload = context.run(copy.copy(rule))
         result = self._make_results(tasks, payload, context)[-1]
         change = [context.change(context.end)[-1]] if with_change else []
         return [*change, *result.payload.values(), *result.state.values()]

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from fedsim.core.device_copies import mirrored
 from fedsim.data.batches import map_tensors, moved
 from fedsim.data.examples import Examples
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, batch_rows, read_batches
@@ -87,7 +88,7 @@ class _InTensors(ExampleSet):
 
     @override
     def read(self, rows: Tensor, seed: int = 0) -> Pair:
-        return self.x.index_select(0, rows), self.y.index_select(0, rows)  # takes half the time of x[rows]
+        return _select(self.x, rows), mirrored(_select, self.y, rows)
 
     @override
     def subset(self, rows: Tensor) -> ExampleSet:
@@ -159,6 +160,10 @@ class _Lazy(ExampleSet):
 def example_set(x: Tensor | Examples, y: Tensor, relabel: Relabel | None = None) -> ExampleSet:
     """Return the view of inputs and targets. ``relabel`` is an attack on lazy examples, which are not stored."""
     return _Lazy(x, y, relabel) if isinstance(x, Examples) else _InTensors(x, y)
+
+
+def _select(tensor: Tensor, rows: Tensor) -> Tensor:
+    return tensor.index_select(0, rows)  # takes half the time of tensor[rows]
 
 
 def _share(batches: Sequence[Any], share: int, shares: int) -> Sequence[Any]:

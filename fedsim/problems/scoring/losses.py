@@ -12,6 +12,7 @@ from torch.nn import functional
 from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import same_values
+from fedsim.data.batches import moved
 from fedsim.problems.scoring.measures import (
     Measure,
     MeasureFunction,
@@ -44,8 +45,9 @@ class CrossEntropy:
             return self._of_labelled(outputs, targets)
         if outputs.ndim > 2:
             outputs = outputs.movedim(-1, 1)  # torch expects the classes before the positions
-        weights = None if self.weights is None else outputs.new_tensor(self.weights)
-        if weights is not None:
+        weights = None
+        if self.weights is not None:
+            weights = moved(torch.tensor(self.weights, dtype=outputs.dtype), outputs.device)
             if not self.by_example:
                 return functional.cross_entropy(outputs, targets, weights, label_smoothing=self.smoothing)
             weights = weights / weights.mean()

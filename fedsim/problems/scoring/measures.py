@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.checks import check_choice
+from fedsim.core.device_copies import mirrored, readable
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.data.labels import IGNORED
 from fedsim.problems.scoring.predictions import Predictions
@@ -111,8 +112,8 @@ class Measure:
         values: Tensor = self(outputs, targets)
         if not has_ignored(targets):
             return values.mean()
-        counts = label_counts(targets)
-        if not counts.any():
+        counts = mirrored(label_counts, targets)
+        if not readable(counts).any():
             return outputs.sum() * 0  # a mean over no labels would be NaN
         return (values * counts).sum() / counts.sum() if values.ndim else values
 
@@ -158,7 +159,7 @@ def example_means(values: Tensor) -> Tensor:
 
 def has_ignored(targets: Tensor) -> bool:
     """Whether the targets are sequences in which some positions have no label."""
-    return targets.ndim > 1 and targets.dtype is torch.int64 and bool((targets == IGNORED).any())
+    return targets.ndim > 1 and targets.dtype is torch.int64 and bool((readable(targets) == IGNORED).any())
 
 
 def label_counts(targets: Tensor) -> Tensor:

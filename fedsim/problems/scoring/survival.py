@@ -15,6 +15,7 @@ from torch.nn import functional
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.concordance import concordance
 from fedsim.core.errors import ListForNumberError
+from fedsim.data.batches import moved
 from fedsim.problems.scoring.measures import Measure
 
 INTERVALS, MAXIMUM_INTERVALS = 10, 1000
@@ -40,8 +41,9 @@ def discrete_hazard(outputs: Tensor, targets: Tensor, ends: Sequence[float] = ()
     duration counts as censored.
     """
     durations, events = targets[:, :1], targets[:, 1:]
-    has_entered = durations > targets.new_tensor([-1, *ends[:-1]])
-    is_event = events * (durations <= targets.new_tensor(ends))
+    limits: Tensor = moved(torch.tensor([-1, *ends], dtype=targets.dtype), targets.device)
+    has_entered = durations > limits[:-1]
+    is_event = events * (durations <= limits[1:])
     return ((functional.softplus(outputs) - is_event * outputs) * has_entered).sum(1)
 
 

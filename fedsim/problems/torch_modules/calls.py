@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedsim.core.device_copies import mirrored
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.batches import Inputs, copied
 from fedsim.data.labels import IGNORED
@@ -85,7 +86,7 @@ class ModuleCall:
         returned = self.returned(module, inputs, targets)
         outputs = self.outputs_in(returned)
         if self.shift:  # the targets are shifted, because a slice of the logits would be copied
-            targets = functional.pad(targets[:, 1:], (0, 1), value=IGNORED)
+            targets = mirrored(lambda labels: functional.pad(labels[:, 1:], (0, 1), value=IGNORED), targets)
         if self.aligns_masks and isinstance(outputs, Tensor) and outputs.shape[2:] == targets.shape[1:]:
             outputs = outputs.movedim(1, -1) if targets.dtype is torch.int64 else outputs.squeeze(1)
         return Forward(outputs, targets, part_of(returned, "loss").mean() if self.own_loss else None, returned)
