@@ -143,7 +143,13 @@ def left_out_line(overrides: Sequence[str], who: Collection[str], errors: Collec
     if errors and all(str(each).endswith(SET_BY_THE_METHOD) for each in errors):
         key = overrides[0].partition("=")[0]
         return f"{subject} {key}; {'each' if others else 'it'} chooses its {key.rpartition('.')[2]} itself."
-    return f"{subject} {', '.join(overrides)}."
+    line = f"{subject} {', '.join(overrides)}."
+    if any(each.startswith("strategy.weighting=") for each in overrides):  # it decides whether a comparison is fair
+        line += (
+            " For a strategy of your own, add the argument `weighting` to its constructor, and weight its updates with "
+            "fedsim.aggregation.reply_weights(replies, weighting)."
+        )
+    return line
 
 
 def choice_settings(group: str, name: str) -> dict[Any, Any]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from fedsim.runs import Run
 from fedsim.runs.choice_names import choice_of
-from fedsim.runs.grouping.labels import strategy_name
+from fedsim.runs.grouping.labels import own_mark, strategy_name
 
 METHOD_NAMES = {
     "accsvrs": "AccSVRS", "afa_cd": "AFA-CD", "afa_cs": "AFA-CS", "async_diloco": "Asynchronous DiLoCo",
@@ -59,13 +59,15 @@ def method_of(run: Run) -> str:
 def shown_label(label: str, runs: Sequence[Run]) -> str:
     """Return the label of a group for a paper: ``fedbuff, buffer_size=5`` becomes ``FedBuff, buffer_size=5``."""
     name, comma, settings = label.partition(", ")
+    mark = own_mark(runs[0])
+    name = name.removesuffix(mark)
     if not name or name != strategy_name(runs[0]):
         return label
     # A user's strategy may have the name of one of fedsim's.
     is_own = not str(runs[0].setting("strategy._target_")).startswith("fedsim.")
     class_name = _class_name(runs[0])
     proper = name if is_own else method_name(method_of(runs[0]) if name == class_name.lower() else name)
-    return (class_name if proper == name == class_name.lower() else proper) + comma + settings
+    return (class_name if proper == name == class_name.lower() else proper) + mark + comma + settings
 
 
 def _class_name(run: Run) -> str:

@@ -8,7 +8,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.groups import Groups, distinctions
-from fedsim.runs.grouping.labels import present_label
+from fedsim.runs.grouping.labels import own_mark, present_label
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.loading import Warn
 from fedsim.runs.parts import METHOD_PARTS
@@ -55,6 +55,7 @@ def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]
         return dict.fromkeys(groups, whole)
     settings = distinctions(groups)  # for each group the settings in which the groups differ
     baselines = [label for label in groups if settings[label].get("strategy") == name.lower()]
+    baselines = [label for label in baselines if not own_mark(groups[label][0])] or baselines
     if not baselines:
         strategies = [values["strategy"] for values in settings.values() if "strategy" in values]
         known = dict.fromkeys([*groups, *strategies])

@@ -9,7 +9,7 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.brief import Wordings
 from fedsim.report.comparison import Comparison
 from fedsim.report.measures import COSTS, WORDS, cost_ranking
-from fedsim.report.tables import NONE, TextTable, _decimals, _interval, _metric, _with_caveats
+from fedsim.report.tables import NONE, TextTable, _decimals, _interval, _metric, _with_caveats, rounded
 from fedsim.report.targets import Target
 from fedsim.report.terminal import UNDECIDED_PLACE
 from fedsim.runs.grouping.groups import Interval
@@ -200,8 +200,10 @@ def p_text(p: float) -> str:
 
 def number_text(value: float, sign: str = "") -> str:
     """Return a number with three significant digits, or all digits before the point."""
-    is_extreme = value and not 1e-3 <= abs(value) < 1e6
-    return f"{value:{sign}.3g}" if is_extreme else f"{value:{sign}.{_decimals(float(f'{value:.3g}'), 3)}f}"
+    short = rounded(value, f"{sign}.3g")
+    if value and not 1e-3 <= abs(value) < 1e6:
+        return short
+    return rounded(value, f"{sign}.{_decimals(float(short), 3)}f")
 
 
 def estimate_text(ranking: Ranking, label: str) -> str:
@@ -229,7 +231,7 @@ def estimate_texts(ranking: Ranking, estimate: Estimate, in_points: bool = False
     if ranking.relative:
         return [f"{each:.2f}" if 0.0995 <= each < 9.995 else number_text(each) for each in numbers]
     if in_points:
-        return [f"{100 * each:+.2f}" for each in numbers]
+        return [rounded(100 * each, "+.2f") for each in numbers]
     if "accuracy" in ranking.name:
-        return [f"{each:+.4f}" for each in numbers]
+        return [rounded(each, "+.4f") for each in numbers]
     return [number_text(each / (MEGABYTE if ranking.unit == "bytes" else 1), "+") for each in numbers]

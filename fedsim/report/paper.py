@@ -12,7 +12,7 @@ from fedsim.report.comparison import Comparison
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
 from fedsim.report.overview import LAST_FIFTH, MISSES, cost_text, is_share, number_text, pair_text
-from fedsim.report.tables import NONE, TextTable, _decimals
+from fedsim.report.tables import NONE, TextTable, _decimals, rounded
 from fedsim.runs.grouping.cases import Case, label_in
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import without_references
@@ -195,7 +195,7 @@ def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
     elif outcome.in_per_cent or 1e-3 <= abs(mean) < 1e6:
         decimals = 1 + (typical < 0.1) if outcome.in_per_cent else min(_decimals(mean, 4), 6)
         decimals = min(decimals, _decimals(typical, 2)) if halves and not outcome.in_per_cent else decimals
-        text = f"{scale * mean:.{decimals}f}"
+        text = rounded(scale * mean, f".{decimals}f")
         if not math.isnan(high):
             text += f" ± {scale * (high - mean):.{decimals}f}"
     else:

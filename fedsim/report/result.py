@@ -157,6 +157,9 @@ class Report(BaseReport):
     @property
     def _details(self) -> list[TextTable]:
         """The tables for a page with the overview. Its cost to the target is not repeated as an arithmetic mean."""
+        if self.remarks and not self._short_tables:
+            *others, last = self.tables
+            return [*others, replace(last, notes=[*last.notes, *self.remarks])]
         if self.measure not in WORDS or not self._short_tables:
             return self.tables
         start, tables = f"{WORDS[self.measure].word} to target", []

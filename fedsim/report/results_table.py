@@ -25,7 +25,7 @@ from fedsim.report.page import _html_tables
 from fedsim.report.paper import _BOLD, Outcome, _capital, as_text_table
 from fedsim.report.pivot import pivot
 from fedsim.report.summaries import final_and_best
-from fedsim.report.tables import NONE
+from fedsim.report.tables import NONE, rounded
 from fedsim.report.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.groups import prefer_finished
@@ -194,7 +194,7 @@ def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) 
         mean, seeds, runs = means.get(label, math.nan), len(numbers[label]), comparison.groups[label]
         std = float(np.std(numbers[label], ddof=1)) if seeds > 1 else math.nan
         form = ".1f" if outcome.in_per_cent else ".3f" if 0.1 <= abs(mean) < 1e3 else ".3g"
-        text = f"{mean:{form}}" if seeds else NONE
+        text = rounded(mean, form) if seeds else NONE
         if seeds > 1:
             text += f" ± {std:{form}}"
         if label in comparison.diverged:

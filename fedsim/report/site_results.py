@@ -19,7 +19,7 @@ from fedsim.report.comparison import Comparison
 from fedsim.report.overview import number_text
 from fedsim.report.site_statistics import Difference, Gain, Score, decide, difference, mean_difference, too_small
 from fedsim.report.summaries import by_seed
-from fedsim.report.tables import NONE
+from fedsim.report.tables import NONE, rounded
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
@@ -210,7 +210,7 @@ class SiteResults:
         """Return a value of the metric, or a difference, as a text."""
         if math.isnan(value):
             return NONE
-        return f"{value:{sign}.3f}" if self._is_share else number_text(value, sign)
+        return rounded(value, f"{sign}.3f") if self._is_share else number_text(value, sign)
 
     @cached_property
     def _is_share(self) -> bool:

@@ -242,7 +242,7 @@ def _metric(value: Interval, target: Target) -> str:
     if "accuracy" in target.metric:
         return _interval(value, 4)
     half = "" if math.isnan(value.half) else f" ± {value.half:.2g}"
-    return f"{value.mean:.4g}{half}" if value.n else NONE
+    return f"{rounded(value.mean, '.4g')}{half}" if value.n else NONE
 
 
 def _seconds(value: Interval) -> str:
@@ -289,7 +289,12 @@ def _interval(value: Interval, decimals: int, unit: float = 1.0, sign: str = "")
     if not value.n:
         return NONE
     half = "" if math.isnan(value.half) else f" ± {value.half / unit:.{decimals}f}"
-    return f"{value.mean / unit:{sign}.{decimals}f}{half}"
+    return rounded(value.mean / unit, f"{sign}.{decimals}f") + half
+
+
+def rounded(value: float, form: str) -> str:
+    """Return a formatted mean. A tie is rounded away from zero, in any unit and for any order of the sum."""
+    return format(value * (1 + 1e-13), form)
 
 
 def _decimals(value: float, significant: int) -> int:

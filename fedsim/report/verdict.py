@@ -10,6 +10,7 @@ from fedsim.report.caveats import within_sites
 from fedsim.report.comparison import Comparison
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH, estimate_text, estimate_texts, goal_text
+from fedsim.report.tables import rounded
 from fedsim.runs.grouping.paired import MOST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import metric_title
@@ -173,7 +174,7 @@ class _Sentences:
 
     def _mean(self) -> str:
         if self.in_points:
-            return f"{100 * self.ranking.estimates[self.best].value:.1f} %"
+            return f"{rounded(100 * self.ranking.estimates[self.best].value, '.1f')} %"
         return estimate_text(self.ranking, self.best).replace("> ", _QUALIFIERS[">"]) + self._unit()
 
     def _unit(self) -> str:

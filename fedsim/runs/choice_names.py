@@ -42,6 +42,14 @@ def choice_of(part: str, target: str) -> str | None:
 
 
 @cache
+def included_strategies() -> frozenset[str]:
+    """Return the names that fedsim's strategies have in labels: their choices, and their classes in lower case."""
+    files = (resources.files("fedsim.conf") / "strategy").iterdir()
+    choices = [each.name.removesuffix(".yaml") for each in files if each.name.endswith(".yaml")]
+    return frozenset([*choices, *map(str.lower, _choices("strategy"))])
+
+
+@cache
 def _choices(part: str) -> dict[str, dict[str, bool]]:
     """Return fedsim's choices of a part by the name of their class, each with whether it has settings."""
     found: dict[str, dict[str, bool]] = defaultdict(dict)

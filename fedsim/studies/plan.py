@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -29,7 +30,7 @@ from fedsim.strategy import Reference
 from fedsim.studies.cases import cases_of
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
-from fedsim.studies.replacements import checked_removals, overrides_of, replaced_keys
+from fedsim.studies.replacements import checked_removals, overrides_of, replaced_keys, unreached_line
 from fedsim.studies.splits import brought_splits
 from fedsim.studies.study import Method, Study
 from fedsim.studies.trust import WaryComposer
@@ -96,6 +97,8 @@ class Plan:
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []
         """The warnings that the constructor has printed, for the report."""
+        self.notes: list[str] = []
+        """Those of them on shared settings that do not apply to a method. Reports list them, but do not warn again."""
         self.findings: set[str] = set()
         """The findings on data and concurrency that were printed, and that the report will make again."""
         self._allowed: dict[tuple[str, int], dict[str, Allowance]] = {}
@@ -104,7 +107,7 @@ class Plan:
         points = [(method, point) for method in self.methods for point in method.points]
         with LiveProgress("study") as progress:
             for method, point in progress.show_each(points, "checking"):
-                with method.named_in_errors():
+                with method.named_in_errors(), self._sparing_other_methods(method):
                     self._add(method, point)
         self._checks.forget_data()
         self._check_shared()
@@ -149,6 +152,29 @@ class Plan:
                 fitted = self._fit(method, point, rejected)
                 if fitted.kept == before.kept:
                     raise
+
+    @contextlib.contextmanager
+    def _sparing_other_methods(self, method: Method) -> Iterator[None]:
+        """Within the block, the error about a shared setting that another method uses says how to keep it there."""
+        try:
+            yield
+        except ConfigError as error:
+            key, study = key_of(str(error)), self._studies[method.case]
+            if key not in study.settings or key in method.own_keys:
+                raise
+            if not any(self._uses(each, key) for each in study.methods if each is not method):
+                raise
+            how = f"for this method alone: under its label, write another value or '~{key}: null'"
+            raise ConfigError(f"{error} ({how})") from error.__cause__
+
+    def _uses(self, method: Method, shared_key: str) -> bool:
+        point = method.points[0]
+        try:
+            self._add(method, point)
+        except ConfigError:
+            return False
+        kept = self._fitted[method.name, repr(point)].kept
+        return shared_key not in method.own_keys and shared_key in map(key_of, kept)
 
     def _fit(self, method: Method, point: Mapping[str, Any], rejected: Collection[str]) -> Fitted:
         """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
@@ -231,16 +257,19 @@ class Plan:
         methods = [each for each in self.methods if each.case in labels]
         errors = self._errors(override, methods)
         is_replaced = any(each.name in self._replaced.get(override, ()) for each in methods)
+        if unreached := unreached_line(self.study, key, value, methods, is_of_scenario=bool(where)):
+            self._warn_now(where + unreached)
         if is_replaced or key.startswith("~") or override in self._kept(methods):
             if errors:
                 who = self._who(errors, methods)
-                self._warn_now(where + left_out_line([override], who, errors.values()))
+                self.notes.append(where + left_out_line([override], who, errors.values()))
+                self._warn_now(self.notes[-1])
         elif errors:
             base, _, typed = self.study.layers
             is_inherited = not where and key not in typed and (key in base or typed.keys() & GROUPS)
             hint = f" (the override '~{key_of(key)}' removes it)" if is_inherited else ""
             raise ConfigError(f"{where}{next(iter(errors.values()))}{hint}")
-        else:
+        elif not unreached:
             owner = "method" if cases else "scenario"
             self._warn_now(f"{where}{override}: has no effect, because every {owner} has its own value; leave it out")
 

@@ -33,7 +33,7 @@ class Stages:
     def __init__(self, plan: Plan, folder: Path, launch: Launcher, allow_changes: bool = False) -> None:
         self.allow_changes = allow_changes
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
-        self.warnings = list(plan.printed)
+        self.warnings = [line for line in plan.printed if line not in plan.notes]
         self.failed: list[str] = []
         self._lost: list[Sequence[str]] = []
         """The failed final runs, as the study's record has them."""
@@ -96,7 +96,7 @@ class Stages:
             if label in chosen
         ]
         self.warnings += unknown_key_warnings(study.limitations, groups)
-        notes += left_out_notes(study.limitations, groups)
+        notes += [*self.plan.notes, *left_out_notes(study.limitations, groups)]
         report = report_of_cases(cases, self._print_unless_shown, self.warnings, notes, caveats=caveats)
         record._replace(warnings=self.warnings, notes=notes, caveats=caveats, failed=self._lost).write(self.folder)
         return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases)

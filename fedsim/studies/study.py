@@ -43,6 +43,11 @@ class Method:
         return label_in(self.label, self.case)
 
     @property
+    def own_keys(self) -> set[str]:
+        """The keys for which the method does not get a shared value."""
+        return {*self.settings, *self.grid}
+
+    @property
     def points(self) -> list[dict[str, Any]]:
         """All combinations of the grid's values; without a grid one empty combination."""
         return [dict(zip(self.grid, values, strict=True)) for values in product(*self.grid.values())]

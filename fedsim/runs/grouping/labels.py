@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.runs.choice_names import class_text
+from fedsim.runs.choice_names import class_text, included_strategies
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.own_partitions import BY_SEED
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, ComparedSettings, short_name
@@ -22,6 +22,14 @@ from fedsim.runs.settings import is_within as is_within
 def strategy_name(run: Run) -> str:
     """Return the short name of a run's strategy; empty if the configuration has no strategy."""
     return short_name("strategy", settings_of(run), run) if run.setting("strategy") is not None else ""
+
+
+def own_mark(run: Run) -> str:
+    """Return a text such as `` (own: ablation)`` if a user's strategy has the name of an included one; else nothing."""
+    module = str(run.setting("strategy._target_") or "").rpartition(".")[0]
+    if not module or module.startswith("fedsim.") or strategy_name(run) not in included_strategies():
+        return ""
+    return " (own)" if module == "__main__" else f" (own: {module})"
 
 
 def group_name(run: Run) -> str:
@@ -48,6 +56,8 @@ def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[Compare
         name = distinguishing.pop("strategy", "")
         if not name and set(distinguishing.values()) <= {UNSET}:  # as for a single group
             name = strategy_name(run)
+        if name:
+            name += own_mark(run)
         named = own.changed_from_preset() | distinguishing
         texts = [f"{key.removeprefix('strategy.')}={text}" for key, text in named.items() if text != UNSET]
         if given := group_name(run):
