@@ -70,7 +70,7 @@ class AnchorPass(LocalSGD):
         """Add the gradient of one mini-batch, weighted by the batch's share of the client's examples."""
         # `examples` counts those in all steps up to a given one. A client that has finished has an empty batch.
         before, after = (self.examples(np.minimum(ctx.step + i, ctx.steps), ctx.samples) for i in (0, 1))
-        share = torch.from_numpy((after - before) / ctx.samples.clip(min=1)).to(x)
+        share = torch.from_numpy((after - before) / ctx.samples.clip(min=1)).to(x, non_blocking=True)
         self.gradient += share.unsqueeze(1) * self.direction(ctx, x, batch)
         return x
 

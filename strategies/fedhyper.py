@@ -62,7 +62,7 @@ class HyperSteps(LocalSGD):
     def apply_gradient(self, ctx: Context, x: Tensor, g: Tensor, memory: Any) -> Tensor:
         """Set beta_k, and return x_{k+1}."""
         if self.last_gradient is not None:
-            steps = torch.from_numpy(ctx.steps).to(g).unsqueeze(1).clamp_min(1)
+            steps = torch.from_numpy(ctx.steps).to(g, non_blocking=True).unsqueeze(1).clamp_min(1)
             agreement = (g * (self.last_gradient - ctx.message["last_step"] / steps)).sum(dim=-1, keepdim=True)
             ctx.lr = (ctx.lr + agreement).clamp(self.lowest, self.highest)
         self.last_gradient = g

@@ -60,9 +60,17 @@ _MIRRORS = _Copies()
 
 def with_mirror(copy: Tensor, original: Tensor) -> Tensor:
     """Return the copy of a tensor on a device. If it may have labels or indices, the original becomes its mirror."""
-    if original.is_cpu and original.dtype is torch.int64:
+    if not copy.is_cpu and original.is_cpu and original.dtype is torch.int64:
         _MIRRORS.add(copy, original)
     return copy
+
+
+def moved(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a tensor of a step on a device. A copy to a GPU does not wait for it."""
+    if tensor.is_cpu and device.type == "cuda" and tensor.layout is torch.strided and torch.cuda.is_available():
+        # Torch reuses the pinned memory only after the GPU has read it.
+        return with_mirror(tensor.contiguous().pin_memory().to(device, non_blocking=True), tensor)
+    return with_mirror(tensor.to(device), tensor)
 
 
 def mirrored(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.core.device_copies import mirrored, with_mirror
+from fedsim.core import device_copies
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import ALIGNED
 from fedsim.data.arrays import CHANNELS, _as_numbers
@@ -46,9 +46,7 @@ def moved(value: Any, device: torch.device) -> Any:
     Copies to a GPU do not wait for it, so that the next batch is read while the GPU computes.
     """
     if isinstance(value, Tensor):
-        if value.is_cpu and device.type == "cuda" and value.layout is torch.strided and torch.cuda.is_available():
-            return with_mirror(value.contiguous().pin_memory().to(device, non_blocking=True), value)
-        return with_mirror(value.to(device), value)
+        return device_copies.moved(value, device)
     if isinstance(value, Inputs):
         return Inputs(moved(value.args, device), moved(dict(value.kwargs), device))
     if isinstance(value, dict):
@@ -99,7 +97,7 @@ def _copy(tensor: Tensor) -> Tensor:
     is_plain = tensor.is_cpu and tensor.layout is torch.strided and tensor.is_contiguous()
     if is_plain and (skipped := tensor.data_ptr() % ALIGNED // tensor.itemsize):
         return tensor.new_empty(skipped + tensor.numel())[skipped:].view(tensor.shape).copy_(tensor)
-    return mirrored(torch.clone, tensor)
+    return device_copies.mirrored(torch.clone, tensor)
 
 
 def tensors_in(value: Any) -> Iterator[Tensor]:

@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import MOST_ITERATIONS, check_int, check_number, check_optional_number
+from fedsim.core.device_copies import moved
 
 InputGradient = Callable[[Tensor, Tensor], Tensor]
 """A function that returns the gradient of the loss with respect to examples ``[n, ...]``, given these examples and
@@ -112,7 +113,7 @@ class Adversarial(LocalSGD):
 
         def change(examples: Tensor, input_gradient: Callable[[Tensor], Tensor]) -> Tensor:
             (uniform,) = draw.uniform(tuple(examples.shape))  # one row, because this rule trains clients one by one
-            start = torch.from_numpy(2 * uniform - 1).to(examples)
+            start = moved(torch.from_numpy(2 * uniform - 1).to(examples.dtype), examples.device)
             return self._ascent(self.ascent_steps)(examples, input_gradient, start)
 
         return ctx.grad_at(x, batch, change)

@@ -10,6 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, check_int, check_number
+from fedsim.core.device_copies import moved
 from fedsim.core.vectors import Layout, row_norms
 from fedsim.optimizers.base import LayerInputs, Memory, Optimizer
 
@@ -49,7 +50,8 @@ class MFAC(Optimizer):
     @override
     def start(self, x: Tensor) -> Memory:
         n, m = len(x), self.window
-        products, steps = x.new_zeros(n, m, m, dtype=torch.float64), x.new_zeros(n, 1, dtype=torch.float64)
+        products = x.new_zeros(n, m, m, dtype=torch.float64)
+        steps = torch.zeros(n, 1, dtype=torch.float64)  # in main memory, because each step reads it
         return {"window": x.new_zeros(n, m, x.shape[1]), "products": products, "steps": steps}  # G, G G^T, and t
 
     @override
@@ -61,7 +63,7 @@ class MFAC(Optimizer):
         window[:, newest] = gradient  # in place, because a copy of the window would take longer than the rest
         products[:, newest] = (window * gradient.unsqueeze(1)).sum(dim=-1, dtype=torch.float64)
         products[:, :, newest] = products[:, newest]
-        m = steps.clamp_max(self.window)
+        m = moved(steps.clamp_max(self.window), x.device)
         identity = torch.eye(self.window, dtype=torch.float64, device=x.device)
         factor, _ = torch.linalg.cholesky_ex(products + self.damping * m.unsqueeze(2) * identity)
         a = torch.cholesky_solve(identity[:, newest].expand(len(x), -1).unsqueeze(2), factor)

@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client.context import ExampleChoice
+from fedsim.core.device_copies import moved
 from fedsim.core.process.threads import stop_if_cancelled
 from fedsim.core.randomness import Randomness
-from fedsim.data.batches import moved
 
 Integers: TypeAlias = NDArray[np.int64]
 
@@ -288,8 +288,7 @@ class StackBatches:
         if counts.min() == counts.max() == self.padded_size:
             return like.new_full((1, 1, 1, 1), 1.0 / self.padded_size).expand(shape)
         scale = np.where(np.arange(self.padded_size) < counts[:, :, None], 1.0 / counts[:, :, None], 0.0)
-        there: Tensor = moved(torch.from_numpy(scale).to(like.dtype), like.device)
-        return there.unsqueeze(3)
+        return moved(torch.from_numpy(scale).to(like.dtype), like.device).unsqueeze(3)
 
 
 def _begins(sizes: Integers) -> Integers:

@@ -19,10 +19,10 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD, StepTerms
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
+from fedsim.core.device_copies import moved
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.step_losses import StepLosses, collecting
 from fedsim.core.vectors import aligned_stack, is_aligned
-from fedsim.data.batches import moved
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
 from fedsim.problems.client_loss import TaskLoss

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.checks import check_number
+from fedsim.core.device_copies import moved
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import same_values
-from fedsim.data.batches import moved
 from fedsim.problems.scoring.measures import (
     Measure,
     MeasureFunction,

@@ -14,8 +14,8 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.concordance import concordance
+from fedsim.core.device_copies import moved
 from fedsim.core.errors import ListForNumberError
-from fedsim.data.batches import moved
 from fedsim.problems.scoring.measures import Measure
 
 INTERVALS, MAXIMUM_INTERVALS = 10, 1000
@@ -41,7 +41,7 @@ def discrete_hazard(outputs: Tensor, targets: Tensor, ends: Sequence[float] = ()
     duration counts as censored.
     """
     durations, events = targets[:, :1], targets[:, 1:]
-    limits: Tensor = moved(torch.tensor([-1, *ends], dtype=targets.dtype), targets.device)
+    limits = moved(torch.tensor([-1, *ends], dtype=targets.dtype), targets.device)
     has_entered = durations > limits[:-1]
     is_event = events * (durations <= limits[1:])
     return ((functional.softplus(outputs) - is_event * outputs) * has_entered).sum(1)
