@@ -33,12 +33,14 @@ from experiments.benchmarks import (
     whole_runs,
 )
 from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
-from experiments.benchmarks.gpu import measure_gpu
+from experiments.benchmarks.gpu import measure_gpu, measure_steps_on
 from experiments.benchmarks.own_models import ROWS, measure_own_models
 from experiments.benchmarks.private_steps import measure_private_steps
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.whole_machine import measure_whole_machine
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
+from fedsim.core.errors import ConfigError
+from fedsim.core.gpu import available_device
 
 PARTS = (
     *WORKLOADS,
@@ -75,6 +77,7 @@ EXAMPLES = """examples:
   python -m experiments.benchmarks --short                  a minute; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
   python -m experiments.benchmarks --device cuda            the GPU workloads instead
+  python -m experiments.benchmarks --only clipped --device cuda:1
 """
 
 
@@ -253,12 +256,21 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--avx2", action="store_true", help="limit torch and the C kernel to AVX2")
     parser.add_argument("--table", type=Path, metavar="FILE", help="also write the report to this file")
     parser.add_argument("--update", type=Path, metavar="FILE", help="put the results into this report; keep its others")
-    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="cuda measures the GPU workloads")
+    parser.add_argument("--device", default="cpu", help="cuda measures the GPU workloads, or --only clipped (cpu)")
     parser.add_argument(
         "--flwr-python", metavar="PATH", help="Python of an environment with flwr[simulation] and torch"
     )
     parser.add_argument("--pfl-python", metavar="PATH", help="Python of an environment with pfl and torch")
     given = parser.parse_args(arguments)
+    if given.only == "clipped":
+        try:
+            available_device("--device", given.device)
+        except ConfigError as error:
+            parser.error(str(error))
+    elif given.device not in ("cpu", "cuda"):
+        parser.error(f"--device {given.device}: must be cpu or cuda; --only clipped also takes one GPU, such as cuda:1")
+    elif given.device == "cuda" and given.only is not None:
+        print(f"--only {given.only}: has no effect on a GPU; leave it out, or use --only clipped", file=sys.stderr)
     usual = tuple(part for part in PARTS if not (given.short and part in LONG_ONLY))
     given.only = usual if given.only is None else tuple(given.only.split(","))
     for part in given.only:
@@ -291,6 +303,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parse(arguments)
     if given.avx2:
         os.environ.update(AVX2)  # all measurements are made in new processes
+    if given.device != "cpu" and given.only == ("clipped",):
+        measure_steps_on(given.device, given.table)
+        return 0
     if given.device == "cuda":
         return measure_gpu(given.repeats or FULL.repeats, FULL.seconds, given.table)
     effort = SHORT if given.short else FULL

@@ -7,8 +7,16 @@ from pathlib import Path
 
 import torch
 
-from experiments.benchmarks import tables, training
+from experiments.benchmarks import clipped_steps, tables, training
 from experiments.benchmarks.workloads import GPU_WORKLOADS
+
+
+def measure_steps_on(device: str, table: Path | None) -> None:
+    """Print a report on the steps of the CIFAR-10 study on a GPU, and write it to ``table`` unless that is None."""
+    report = tables.Report()
+    report.add(f"# Benchmarks on a GPU\n\n{tables.machine()}, {torch.cuda.get_device_name(device)}.")
+    clipped_steps.measure_clipped_steps(report, device)
+    report.write(table)
 
 
 def measure_gpu(repeats: int, seconds: float, table: Path | None) -> int:
