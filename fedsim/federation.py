@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
@@ -111,6 +112,8 @@ class ServerExamples(ABC):
 
     has_class_scores: bool
     """Whether the outputs are a logit for each class, ``[n, classes]``."""
+    device: torch.device = torch.device("cpu")
+    """Where the passes are computed. Results are on the device of ``x``, so a model that is there needs no copies."""
 
     @abstractmethod
     def __len__(self) -> int: ...

@@ -124,7 +124,8 @@ class FedDF(Synchronous):
 
     def distil(self, fed: Federation, a: int, x_a: Tensor, batches: Tensor, teacher: Tensor) -> Tensor:
         """Return x_a after a step for each batch, given the teacher's log-probabilities for these batches."""
-        x_a = x_a.to(torch.promote_types(x_a.dtype, torch.float32), copy=True).requires_grad_()
+        teacher = teacher.to(fed.server_examples.device)
+        x_a = x_a.to(teacher.device, torch.promote_types(x_a.dtype, torch.float32), copy=True).requires_grad_()
         adam = torch.optim.Adam([x_a], self.lr)
         for step, (rows, target) in enumerate(zip(batches, teacher, strict=True)):
             adam.param_groups[0]["lr"] = self.lr * (1 + math.cos(math.pi * step / self.steps)) / 2
@@ -132,4 +133,4 @@ class FedDF(Synchronous):
             adam.zero_grad()
             torch.autograd.backward(kl_div(student, target, reduction="batchmean", log_target=True))
             adam.step()
-        return x_a.detach().to(fed.layout.dtype)
+        return x_a.detach().to("cpu", fed.layout.dtype)

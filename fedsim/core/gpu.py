@@ -37,7 +37,13 @@ def available_device(key: str, value: Any) -> str:
     """As :func:`check_device`, and also reject a GPU that this machine does not have."""
     name = check_device(key, value)
     if name != "cpu" and not torch.cuda.is_available():
-        raise ConfigError(f"{key}={name}: torch finds no GPU here; use {key}=cpu")
+        line = f"{key}={name}: torch finds no GPU here"
+        if torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
+            raise ConfigError(f"{line}; use {key}=cpu")
+        raise ConfigError(
+            f"{line}, because its build {torch.__version__} has no CUDA; install one with CUDA from pytorch.org, or "
+            f"use {key}=cpu"
+        )
     if (number := torch.device(name).index) and number >= (count := torch.cuda.device_count()):
         noun = "GPU" if count == 1 else "GPUs"
         raise ConfigError(f"{key}={name}: torch finds only {count} {noun} here, numbered from 0")
@@ -80,7 +86,8 @@ def reproducible(device: torch.device, fused_attention: bool = False, determinis
     """Within the block, let operations of torch on a GPU compute the same bits each time.
 
     Torch logs a warning for operations that cannot do this. On a CPU, or unless ``deterministic``, nothing changes.
-    ``fused_attention`` allows the fused kernels of attention in training, whose gradients do not repeat.
+    ``fused_attention`` allows the fused kernels of attention in training, whose gradients repeat only in
+    :func:`~fedsim.core.gpu_errors.strict_mode`.
     """
     if device.type == "cpu" or not deterministic:
         yield

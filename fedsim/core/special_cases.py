@@ -1,4 +1,4 @@
-"""What users' methods may do in a run, and the settings do not show. Earlier releases computed these cases wrongly."""
+"""What may happen in a run, and the settings do not show. Earlier releases computed most of these cases otherwise."""
 
 SPECIAL_CASES = "special_cases"
 """Key of a summary: the cases below that the run has met. A run without any has no such key."""
@@ -14,3 +14,15 @@ LOWERED_STEPS = "lowered_steps"
 
 RATE_AFTER_DRAW = "rate_after_draw"
 """The clients' learning rate, with which the server computes, has changed between a round's draw and its start."""
+
+GPU_ROUNDING = "gpu_rounding"
+"""A GPU has used vmap for stacks, large pieces for DP-SGD or the strict mode, or has computed the server's passes."""
+
+NOT_DETERMINISTIC = "not_deterministic"
+"""A GPU has run an operation without a deterministic implementation."""
+
+NOT_STRICT = "not_strict"
+"""Torch's strict mode has rejected an operation of a task, and the run goes on without it."""
+
+OF_TASKS = (GPU_ROUNDING, NOT_DETERMINISTIC, NOT_STRICT)
+"""The cases that trainers report."""

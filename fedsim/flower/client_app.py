@@ -39,6 +39,7 @@ from fedsim.core import __version__
 from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import FedsimError, user_traceback, with_place
 from fedsim.core.randomness import Randomness
+from fedsim.core.special_cases import NOT_STRICT
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
 from fedsim.flower.checks.node_code import code_hashes
@@ -46,6 +47,7 @@ from fedsim.flower.checks.site_checks import FINDINGS, findings_record, may_shar
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.launch.app_files import use_named_code
 from fedsim.flower.messages import (
+    CASES,
     CODE,
     HELD_OUT,
     LOADER_KEY,
@@ -169,6 +171,7 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
         raise MessageError(f"the task is for client {request.client}, this node is client {client}")
     learner = learner_for(context, request.client, content)
     start, extra_tensors = _task_tensors(content, request, learner)
+    is_strict = NOT_STRICT not in content.get(CASES, ())
     numbers = _task_numbers(content, learner.jobs[request.job])
     samples = int(learner.problem.samples[request.client])
     if SAMPLES in content and content[SAMPLES].get("value") != samples:
@@ -176,12 +179,12 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
     with store_for(request, context.state) as store:
         store.resolve(request.accepted, request.undecided, lambda name: is_mirrored(name, learner.jobs.values()))
         store.reconcile(request.state_changes)
-        return _train_with_state(request, start, extra_tensors, learner, store, context.node_config, numbers)
+        return _train_with_state(request, start, extra_tensors, learner, store, context.node_config, numbers, is_strict)
 
 
 def _train_with_state(
     request: TaskRequest, start: Tensor, extra_tensors: dict[str, Tensor], learner: Learner, store: ClientStore,
-    node_config: Mapping[str, Any], numbers: Numbers,
+    node_config: Mapping[str, Any], numbers: Numbers, is_strict: bool,
 ) -> RecordDict:  # fmt: skip
     """Train a checked task from the newest state in ``store``, and return the records of the reply."""
     rule = with_numbers(learner.jobs[request.job], numbers)
@@ -191,7 +194,7 @@ def _train_with_state(
     task = TaskInput(
         request.task, request.client, request.earlier_tasks, request.job, start, extra_tensors,
         {name: tensor for name, tensor in state.items() if name not in rule.write_only_state},
-        request.lr, request.steps, numbers=numbers,
+        request.lr, request.steps, numbers=numbers, is_strict=is_strict,
     )  # fmt: skip
     untrained = untrained_payload(rule, task, learner.randomness)
     if state_changes:  # the server does not have this state, and could not add these vectors again
@@ -229,6 +232,8 @@ def _train_with_state(
     reply = RecordDict({"report": report.pack(), "payload": pack_tensors(payload)})
     if any(is_mirrored(name, learner.jobs.values()) for name in result.state):
         reply[MIRRORED] = ConfigRecord()
+    if result.special_cases:
+        reply[CASES] = ConfigRecord(dict.fromkeys(result.special_cases, True))
     if result.loss is not None and learner.sends_losses:
         reply[LOSS] = ConfigRecord({"value": result.loss})
     return reply

@@ -383,6 +383,10 @@ no field of :class:`TaskReport`, so that servers and nodes of other releases can
 LOSS = "loss"
 """The name of a record with the task's training loss as its ``value``, for the same reason. Private runs lack it."""
 
+CASES = "special_cases"
+"""The name of a record whose keys are :mod:`~fedsim.core.special_cases` of a GPU: in a reply, those that the node has
+met; in a task, that the run has given up the strict mode."""
+
 NOISE = "noise"
 """The name of a record in a description, whose ``value`` is the noise multiplier of ``privacy=examples``."""
 

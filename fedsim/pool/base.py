@@ -45,8 +45,8 @@ class Pool(ABC):
         group: largest number of tasks to train together, or ``"auto"``.
         device: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``. Tensors of tasks and results are in main memory.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
-        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
-            but the run is then not deterministic.
+        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
+            The run stays deterministic if all operations of the model are.
         deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
 
     Raises:

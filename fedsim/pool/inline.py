@@ -45,8 +45,8 @@ class InlinePool(Pool):
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
             most ``OMP_NUM_THREADS``. It never changes results.
-        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
-            but the run is then not deterministic.
+        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
+            The run stays deterministic if all operations of the model are.
         thread_safe: states that several threads may run your module, loss and local rule at once, each with a copy of
             the module and the rule. Without it, your code runs in threads only if a check finds no side effects.
         deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.

@@ -69,8 +69,8 @@ class RayPool(Pool):
         mixed: whether to use workers whose results differ in the last bits from those of this process, because they
             have another processor, GPU or other libraries. Results then depend on which worker trains which task.
             The manifest lists all kinds of workers.
-        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts,
-            but the run is then not deterministic.
+        fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
+            The run stays deterministic if all operations of the model are.
         deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
 
     Raises:

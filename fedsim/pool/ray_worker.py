@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from fedsim.core.errors import ConfigError
 from fedsim.core.gpu import DEFAULT_FLAGS, gpu_identity
 from fedsim.core.process import arithmetic
 from fedsim.core.process.settings import adopt_settings
@@ -89,7 +90,8 @@ class Worker:
         self._trials: list[Trial] = []
         # The driver does not use a worker with other library versions, which might even fail to unpack the problem.
         self._must_unpack = required is None or self._arithmetic == required
-        with contextlib.suppress(ModuleWantedError), self._working():
+        # These errors come again in `info`, from where Ray passes them to the driver.
+        with contextlib.suppress(ModuleWantedError, ConfigError), self._working():
             pass
 
     @contextlib.contextmanager
@@ -110,7 +112,9 @@ class Worker:
             set_global_hook_state(arguments[5])
         self._problem: Any = arguments[0]
         self._trials = trials_of(self._problem, arguments[3])
-        self._trainer = trainer_for(*arguments[:5], flags=arguments[6] if len(arguments) > 6 else DEFAULT_FLAGS)
+        with run_warnings() as warned, shown_by(lambda _: None):
+            self._trainer = trainer_for(*arguments[:5], flags=arguments[6] if len(arguments) > 6 else DEFAULT_FLAGS)
+        self._first_warnings = tuple(warned)
         self._arithmetic |= gpu_identity(arguments[3])
         self._must_unpack = False
 
@@ -144,8 +148,8 @@ class Worker:
         with self._working(), run_warnings() as warned, shown_by(lambda _: None):
             started = time.perf_counter()
             results = self._trainer.train(tasks)
-        if warned:
-            results[0].logged = tuple(warned)
+        if logged := (*self._first_warnings, *warned):
+            results[0].logged, self._first_warnings = logged, ()
         return pack((results, time.perf_counter() - started))
 
     def evaluate(self, model: Parts, share: int, shares: int) -> Parts:

@@ -16,6 +16,8 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.problems.base import Problem
+from fedsim.problems.evaluating.example_sets import Batching
+from fedsim.problems.evaluating.measuring import within_memory
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
 from fedsim.problems.supervised import Supervised, client_batch, evaluator_of, gradients_of
@@ -174,18 +176,23 @@ def features_of(problem: Problem, x: Tensor, client: int, layer: str | None) -> 
     if not isinstance(problem, Supervised):
         raise ConfigError(f"problem: {type(problem).__name__} has no torch module with features; take classification")
     module, flat = problem.loaded_module(x), gradients_of(problem).flat
-    place, positions, parts = feature_layer(problem, layer), torch.arange(int(problem.samples[client])), []
-    with evaluation_mode(module):
+    place, positions = feature_layer(problem, layer), torch.arange(int(problem.samples[client]))
+
+    def computed(batching: Batching) -> list[tuple[Tensor, Tensor]]:
+        parts = []
         # A client without examples gets tensors without rows, whose other sizes another client's batch shows.
-        batches = (
-            client_batch(problem, client, each) for each in torch.split(positions, evaluator_of(problem).at_once)
-        )
+        batches = (client_batch(problem, client, each) for each in torch.split(positions, batching.size))
         for batch in (flat.batch(*each) for each in batches) if len(positions) else [_trial_batch(problem)]:
             with reading(module, {place}) as found:
                 batch.outputs(module)
             if place not in found:
                 raise ConfigError(f"layer={layer}: the model does not call this layer, or it returns no tensor")
             parts.append((found[place].reshape(len(batch), -1), batch.targets))
+        return parts
+
+    evaluator = evaluator_of(problem)
+    with evaluation_mode(module):
+        parts = within_memory(computed, Batching(evaluator.at_once, evaluator.limit, may_sort=False))
     features, targets = (torch.cat(each)[: len(positions)] for each in zip(*parts, strict=True))
     return features, targets
 

@@ -11,7 +11,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.problems.evaluating.measuring import Evaluator
+from fedsim.problems.evaluating.example_sets import Batching
+from fedsim.problems.evaluating.measuring import Evaluator, within_memory
 from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches
 from fedsim.problems.scoring.metrics import mean_absolute_error
 from fedsim.problems.scoring.predictors import ClassChoices
@@ -80,14 +81,19 @@ def class_predictions(evaluator: Evaluator, x: Tensor, positive: int | None) -> 
 
     measures = {"classes": Measure("classes", summary, by_example=False, summary=summary)}
     with evaluator.evaluating(x) as forwards:
-        batches = forwards(evaluator.test.batches(evaluator.batching))
-        (pieces,) = measure_batches(measures, batches, [len(evaluator.test)]).pieces["classes"]
+        (pieces,) = within_memory(
+            lambda each: measure_batches(measures, forwards(evaluator.test.batches(each)), [len(evaluator.test)]),
+            evaluator.batching,
+        ).pieces["classes"]
     probability, classes = (torch.cat(each).numpy() for each in zip(*pieces, strict=True))
     return probability, classes[:, 0], classes[:, 1]
 
 
 def _measured(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> Measured:
-    parts = map(torch.from_numpy, groups if evaluator.separates(evaluator.test) else [np.concatenate(groups)])
-    batches = chain.from_iterable(evaluator.test.subset(rows).batches(evaluator.batching) for rows in parts)
-    with evaluator.evaluating(x) as forwards:
+    def measured(batching: Batching) -> Measured:
+        parts = map(torch.from_numpy, groups if evaluator.separates(evaluator.test) else [np.concatenate(groups)])
+        batches = chain.from_iterable(evaluator.test.subset(rows).batches(batching) for rows in parts)
         return measure_batches(evaluator.measures, forwards(batches), list(map(len, groups)))
+
+    with evaluator.evaluating(x) as forwards:
+        return within_memory(measured, evaluator.batching)

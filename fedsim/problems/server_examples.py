@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
@@ -12,12 +13,14 @@ from torch.func import functional_call
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
+from fedsim.data.batches import moved
 from fedsim.federation import Rows, ServerExamples
 from fedsim.problems.architectures import each_model
 from fedsim.problems.evaluating.evaluator import has_only_known_layers
 from fedsim.problems.evaluating.example_sets import ExampleSet
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY
+from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.supervised import Supervised, evaluator_of, fault_of_copies, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import copy_with, has_gradient_hooks
@@ -36,16 +39,23 @@ class ExamplesAtServer(ServerExamples):
         examples: the examples, encoded as those of the problem.
         charge: counts the server's work; None if it takes no time.
         why_unlabelled: why the targets of ``examples`` are not the real ones; empty if they are.
+        on_gpu: is called for each pass on a GPU.
     """
 
     def __init__(
-        self, problem: Supervised, examples: ExampleSet, charge: Charge | None = None, why_unlabelled: str = ""
-    ) -> None:
+        self, problem: Supervised, examples: ExampleSet, charge: Charge | None = None, why_unlabelled: str = "",
+        on_gpu: Callable[[], None] = lambda: None,
+    ) -> None:  # fmt: skip
         self._problems = [own for own, _ in each_model(problem)]
         self._examples, self._charge, self._why_unlabelled = examples, charge, why_unlabelled
         self.has_class_scores = problem.targets == "classes" and problem.interface.outputs > 1
         self._models: dict[int, Callable[[dict[str, Tensor]], Any]] = {}
         """Return the module in evaluation mode with other tensors; from their first use."""
+        self._on_device: dict[int, FlatModule] = {}
+        assistance = evaluator_of(self._problems[0]).assistance
+        self.device, self._flags, self._on_gpu = assistance.device or self.device, assistance.flags, on_gpu
+        self.backward_flags = ExitStack()
+        """Holds the flags of a GPU during a backward pass. The run closes it, in case such a pass has failed."""
 
     @override
     def __len__(self) -> int:
@@ -53,20 +63,41 @@ class ExamplesAtServer(ServerExamples):
 
     @override
     def outputs(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
-        return torch.cat([forward.outputs for _, forward in self._passes(x, rows, architecture)])
+        return self._computed(x, lambda x: torch.cat([each.outputs for _, each in self._passes(x, rows, architecture)]))
 
     @override
     def loss(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
-        return torch.stack(list(self._parts_of_loss(x, rows, architecture))).sum()
+        return self._computed(x, lambda x: torch.stack(list(self._parts_of_loss(x, rows, architecture))).sum())
 
     @override
     def gradient(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
-        x, total = x.detach().requires_grad_(), torch.zeros_like(x.detach())
-        with torch.enable_grad():
+        home, x = x.device, x.detach().to(self.device).requires_grad_()
+        total = torch.zeros_like(x)
+        with torch.enable_grad(), self._reproducible(has_gradient=True):
             for part in self._parts_of_loss(x, rows, architecture):  # one at a time, so that memory holds one batch
                 torch.autograd.backward(part)  # `grad` cannot pass a reentrant checkpoint
                 total, x.grad = total + x.grad, None  # type: ignore[operator]
-        return total
+        return total.to(home)
+
+    def _reproducible(self, has_gradient: bool) -> AbstractContextManager[None]:
+        # Gradients of fused attention need the strict mode, and a strategy's backward pass cannot be repeated.
+        return self._flags._replace(fused_attention=not has_gradient).applied(self.device)
+
+    def _computed(self, x: Tensor, compute: Callable[[Tensor], Tensor]) -> Tensor:
+        """Return ``compute(x)`` on the device of ``x``, computed on that of the server."""
+        if self.device.type == "cpu":
+            return compute(x)
+        there = x.to(self.device, copy=True)
+        with self._reproducible(there.requires_grad):
+            result = compute(there)
+        if there.requires_grad and result.requires_grad:  # the strategy starts the backward pass, with its own flags
+            result.register_hook(self._begin_backward)  # type: ignore[no-untyped-call]
+            there.register_hook(lambda _: self.backward_flags.close())  # type: ignore[no-untyped-call]
+        return result.to(x.device, copy=True)
+
+    def _begin_backward(self, _: Tensor) -> None:
+        with torch.enable_grad():  # as in the forward pass, which a checkpoint repeats
+            self.backward_flags.enter_context(self._reproducible(has_gradient=True))
 
     def _parts_of_loss(self, x: Tensor, rows: Rows | None, architecture: int) -> Iterator[Tensor]:
         if self._why_unlabelled:
@@ -87,16 +118,24 @@ class ExamplesAtServer(ServerExamples):
         if architecture not in self._models:
             if fault := fault_of_copies(problem, _holding):
                 raise ConfigError(f"problem.server_examples: the server computes with copies, but {fault}; {REMEDY}")
-            module = problem.module_at(problem.initial())
+            if self.device.type == "cpu":
+                module = problem.module_at(problem.initial())
+            else:
+                self._on_device[architecture] = evaluator_of(problem).gradients_on(self.device).flat
+                module = self._on_device[architecture].module.eval()
             is_plain = has_only_known_layers(module) and not has_gradient_hooks(module)
             self._models[architecture] = partial(_swapping if is_plain else _holding, module)
-        for pair in self._examples.batches_of(chosen.long(), evaluator_of(problem).batching):
+        batching = evaluator_of(problem).batching
+        if self.device.type != "cpu":
+            flat, batching = self._on_device[architecture], batching.at_most(problem.micro_batch or batching.size)
+            self._on_gpu()
+        for pair in self._examples.batches_of(chosen.long(), batching):
             # BatchNorm has no gradient for its statistics. The module gets copies, which it may change in place.
             tensors = {
                 name: (each.detach() if name in flat.changed_buffers else each).clone()
                 for name, each in flat.layout.split(x.to(flat.layout.dtype)).items()
             }
-            batch = flat.batch(*pair)
+            batch = flat.batch(*(pair if x.is_cpu else moved(pair, x.device)))
             forward = batch.forward(self._models[architecture](tensors))
             if self._charge is not None:
                 self._charge(architecture, "forward", len(batch))

@@ -53,7 +53,7 @@ from fedsim.problems.client_split import ClientSplit
 from fedsim.problems.data_use import DataUse, data_use
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit
 from fedsim.problems.evaluating.evaluator import Assistance, ForwardCost
-from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
+from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, example_set
 from fedsim.problems.evaluating.measured_statistics import sampled_batches, with_measured_statistics
 from fedsim.problems.evaluating.measuring import Evaluator, load_model
 from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
@@ -61,6 +61,7 @@ from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.batch import Batch, Objective
 from fedsim.problems.gradients.channels_last import use_channels_last
 from fedsim.problems.gradients.copy_trial import REMEDY, Through, Trial, copy_fault, has_own_code, trial
+from fedsim.problems.gradients.device_examples import DeviceExamples
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
 from fedsim.problems.gradients.layers import (
@@ -239,6 +240,8 @@ class Supervised(LabelledProblem):
     _limit: BatchLimit
     _cost = ForwardCost(0, 1, 0, 0, is_separate=False)
     _assistance = Assistance()
+    _fedsim_device_examples: DeviceExamples | None = None
+    """Set in the copies of a problem that a GPU's trainers have."""
 
     # Caches of the data of one client, with its id. One client suffices, because a task belongs to one client.
     _last_rows: tuple[int, Tensor] | None = None
@@ -582,7 +585,12 @@ class Supervised(LabelledProblem):
     def to_device(self, device: torch.device) -> Supervised:
         other = self._with_gradients(evaluator_of(self).gradients_on(device))
         other._forget_client()
-        other.train_x, other.train_y = self.train_x.to(device), with_mirror(self.train_y.to(device), self.train_y)
+        examples = other._fedsim_device_examples = device_examples(self, device)
+        if isinstance(self.train_x, Examples):
+            other.train_x, targets = self.train_x.to(device), self.train_y.to(device)
+        else:
+            other.train_x, targets = examples.place(self.train_x, self.train_y)
+        other.train_y = with_mirror(targets, self.train_y)
         return other
 
     def _with_gradients(self, gradients: Gradients) -> Supervised:
@@ -783,7 +791,7 @@ class Supervised(LabelledProblem):
         if batch is None:
             return stored.read(self.rows(client), seed) if stored.is_lazy and not has_own else self.examples(client)
         if has_own:  # a subclass may return other examples than those of `rows`
-            return example_set(*self.examples(client)).read(moved(batch, self.train_x.device))
+            return example_set(*self.examples(client)).read(moved(batch, self._module_gradients.flat.values.device))
         return stored.read(mirrored(getitem, self.rows(client), stored.placed(batch)), seed)
 
     @override
@@ -952,7 +960,24 @@ class _ModuleDetails(Details):
 
 def examples_of(problem: Supervised) -> ExampleSet:
     """Return the whole training set of a prepared problem, as clients train on it."""
+    if problem._fedsim_device_examples is not None and isinstance(problem.train_x, Tensor) and problem.train_x.is_cpu:
+        return InMainMemory(problem.train_x, problem.train_y, gradients_of(problem).flat.values.device)
     return example_set(problem.train_x, problem.train_y, problem._relabelling)
+
+
+def device_examples(problem: Problem, device: torch.device) -> DeviceExamples:
+    """Return the object that copies the training set of a problem to a device."""
+    shared = problem._fedsim_device_examples if isinstance(problem, Supervised) else None
+    return shared if shared is not None and shared.device == device else DeviceExamples(device)
+
+
+def sharing_examples(problem: Problem, device: torch.device) -> Problem:
+    """Return a copy of a problem whose own copies all have the same :func:`device_examples` on a GPU."""
+    if device.type == "cpu" or not isinstance(problem, Supervised):
+        return problem
+    other = copy.copy(problem)
+    other._fedsim_device_examples = device_examples(problem, device)
+    return other
 
 
 def client_batch(problem: Supervised, client: int, batch: Tensor) -> tuple[Any, Tensor]:

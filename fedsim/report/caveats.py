@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
 from fedsim.report.comparison import Comparison
 from fedsim.report.data_use import data_use_warnings
 from fedsim.report.measures import COSTS, WORDS
@@ -15,7 +16,7 @@ from fedsim.report.run_metrics import reversed_metrics
 from fedsim.report.targets import Target, first_reaching
 from fedsim.report.unpriced import unpriced_work
 from fedsim.runs import Run
-from fedsim.runs.grouping.corrections import correction_warnings
+from fedsim.runs.grouping.corrections import began_in, correction_warnings
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups
@@ -54,9 +55,14 @@ def run_warnings(groups: Groups) -> list[str]:
 
 
 def _of_determinism(run: Run) -> Iterator[str]:
-    """Yield a line for each setting with which a run, or its part before a resume, cannot be repeated exactly."""
+    """Yield a line for each reason why a run, or its part before a resume, cannot be repeated exactly."""
     execution, changes = run.manifest.get("execution"), str(run.manifest.get("changed_on_resume"))
-    for key, value in (("deterministic", False), ("fused_attention", True)):
+    if isinstance(cases := run.summary.get(SPECIAL_CASES), list) and NOT_DETERMINISTIC in cases:
+        yield "not deterministic (an operation of torch on the GPU), so the same seed may give other results"
+    settings = {"deterministic": False}
+    if began_in(run) < (0, 8):
+        settings["fused_attention"] = True
+    for key, value in settings.items():
         if (isinstance(execution, dict) and execution.get(key) is value) or f"'{key} {value} -> " in changes:
             yield f"not deterministic (pool.{key}={str(value).lower()}), so the same seed may give other results"
 

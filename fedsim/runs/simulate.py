@@ -35,7 +35,7 @@ from fedsim.runs.monitoring.tracking import Tracker, TrackerObserver
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.client_numbers import check_file_numbers
 from fedsim.runs.preparation.flops import device_traits
-from fedsim.runs.preparation.gpu import note_unused_gpu
+from fedsim.runs.preparation.gpu import note_unused_gpu, watching_gpu
 from fedsim.runs.preparation.memory import check_disk, check_memory
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
@@ -361,7 +361,8 @@ def run_recorded(
     with sim._attached(), handles, signals if recorder.directory is not None else contextlib.nullcontext() as handler:
         summary = None
         try:
-            sim.run(observers if handler is None else [*observers, handler.check, *pool_checks])
+            with watching_gpu(sim):
+                sim.run(observers if handler is None else [*observers, handler.check, *pool_checks])
             run = recorder.finish(sim, sim.pool.description())
             summary = run.summary
             return run

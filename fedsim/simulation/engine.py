@@ -706,7 +706,8 @@ class Simulation(AccountedRun):
         """Return a context that seeds the global random generators if user code may draw from them."""
         if not self._needs_seeds:
             return nullcontext()
-        return seeded(self.randomness(f"global generators: {purpose}", *ids).torch_seed())
+        device = None if self.examples_at_server is None else self.examples_at_server.device
+        return seeded(self.randomness(f"global generators: {purpose}", *ids).torch_seed(), device)
 
     def _handle(self, event: tuple[str, Any]) -> None:
         """Handle an event: a pair of its kind and its subject, which is a task, a timer, a transfer or None."""

@@ -61,6 +61,7 @@ from fedsim.core.errors import SimulationError, TaskError, with_place
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.process import HeapGaps
+from fedsim.core.special_cases import NOT_STRICT
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
 from fedsim.simulation.accounts import AccountedRun
@@ -366,9 +367,16 @@ class Lifecycle:
         if pool.trains_in_background:
             pool._fedsim_expect(self._handover.due_times(self.sim, tasks))
         with self.sim.stopwatch.part("training"):
-            pool.submit([task.input for task in tasks if task.input is not None])
+            pool.submit(self._inputs(tasks))
         if not pool.trains_in_background:
             self._fetch_ready(tasks)
+
+    def _inputs(self, tasks: Iterable[LiveTask]) -> list[TaskInput]:
+        """Return the inputs of tasks that go to the pool now."""
+        inputs = [task.input for task in tasks if task.input is not None]
+        for each in inputs:
+            each.is_strict = NOT_STRICT not in self.sim.special_cases
+        return inputs
 
     def _fetch_ready(self, tasks: Iterable[LiveTask]) -> None:
         """Store the results of those tasks that the pool has finished."""
@@ -387,6 +395,8 @@ class Lifecycle:
             self._errors[task.id] = result.error
         if result.warning:
             self.sim.announce(result.warning, TWO_FORMS)
+        for case in result.special_cases:
+            self.sim.note_case(case)
         task.result = result
         task.group_size = result.group_size
         task.input = None

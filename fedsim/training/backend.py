@@ -12,13 +12,14 @@ from numpy.typing import NDArray
 from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError
 from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
+from fedsim.core.gpu_errors import needing_memory
 from fedsim.core.process import keep_freed_memory
 from fedsim.core.randomness import Randomness
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.architectures import trains_part
 from fedsim.problems.gradients.copy_trial import REMEDY
-from fedsim.problems.supervised import fault_of_copies
+from fedsim.problems.supervised import device_examples, fault_of_copies, sharing_examples
 from fedsim.training.batches import padded_size
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
@@ -72,13 +73,22 @@ def trainer_for(
     keep_freed_memory()  # getting memory from the system again would take as long as the training of small models
     if isinstance(problem, ProblemWithTrainer):
         return problem.trainer(randomness, device)
+    problem = sharing_examples(problem, device)
     if any(map(trains_part, jobs.values())):
         for_job = partial(trainer_for, randomness=randomness, device=device, kernel=kernel, flags=flags)
         return TrainerByJob(problem, jobs, for_job)
     if device.type != "cpu" and (fault := fault_of_copies(problem)):
         raise ConfigError(f"pool.device={device}: {fault}, and a GPU trains a copy; {REMEDY}")
-    if any(rule._private is not None for rule in jobs.values()):
-        return PrivateTrainer(problem, jobs, randomness, device, flags=flags)
+    with needing_memory(device, "the model", kind=ConfigError):
+        if any(rule._private is not None for rule in jobs.values()):
+            return PrivateTrainer(problem, jobs, randomness, device, flags=flags)
+        return _group_trainer(problem, jobs, randomness, device, kernel, flags)
+
+
+def _group_trainer(
+    problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device, kernel: str,
+    flags: GpuFlags,
+) -> GroupTrainer:  # fmt: skip
     engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
     computed_by = problem.computed_by
     chain = problem.chain() if problem.trains else None
@@ -90,7 +100,7 @@ def trainer_for(
     elif not problem.trains:
         engines = [ZeroGradient()]
     elif chain is not None:
-        engines = [ClosedForm(chain, device)]
+        engines = [ClosedForm(chain, device, device_examples(problem, device))]
         if kernel_for(kernel) == "native" and device.type == "cpu" and NativeEngine.can_train(chain):
             engines.insert(0, NativeEngine(chain))
     elif (with_features := problem._keeping_features(partial(_read_by_task, problem, jobs))) is not problem:
@@ -137,5 +147,6 @@ def _vmapped(problem: Problem, device: torch.device) -> list[Engine]:
     module = problem.stackable_module()
     if module is None:
         return []
-    engine = Vmapped(module, device)
-    return [engine] if engine.can_stack() else []
+    engine = Vmapped(module, device, device_examples(problem, device))
+    with needing_memory(device, "a batch of four examples", "try problem.micro_batch=2", ConfigError):
+        return [engine] if engine.can_stack() else []

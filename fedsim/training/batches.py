@@ -113,6 +113,8 @@ class StackBatches:
         self.padded_size = padded_size(batch_size, int(samples[0]))
         self.choose: ExampleChoice | None = None
         """Chooses the examples for each pass of a client over its data; None if a pass has all examples."""
+        self.keeps_rows = False
+        """Whether the examples of a batch stay in main memory, for ``Engine.reads_main_memory``."""
         self.drop_last = False
         """Whether a pass over chosen examples leaves out its smaller last batch, unless it is the only one."""
         self._all_steps: tuple[Integers, Integers] | None = None
@@ -157,7 +159,8 @@ class StackBatches:
         for examples, counts, running in self._array_blocks():
             stop_if_cancelled()
             scale = self._scale(counts, like)
-            yield Block(moved(torch.from_numpy(examples), like.device), scale, torch.from_numpy(running))
+            rows = torch.from_numpy(examples)
+            yield Block(rows if self.keeps_rows else moved(rows, like.device), scale, torch.from_numpy(running))
 
     def unpadded(self) -> Iterator[Tensor]:
         """Yield the examples of each step without padding, for a stack of one client."""

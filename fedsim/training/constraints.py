@@ -6,12 +6,11 @@ zeros, makes it in the client's model. The result depends only on the weights, a
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import same_values
 from fedsim.data.batches import map_tensors
@@ -41,8 +40,11 @@ def constrained(problem: Supervised, x: Tensor, client: int, seed: int) -> Tenso
 
 def _after_pass(problem: Supervised, x: Tensor, inputs: object, targets: Tensor, seed: int) -> Tensor:
     x = x.detach().clone()
-    with suppress(Exception):  # a module may fail for zeros, such as a length of 0, and the trial finds if this matters
+    try:
         gradients_of(problem).flat.gradient(x, inputs, targets, seed)
+    except Exception as error:  # a module may fail for zeros, such as a length of 0; the trial finds if this matters
+        if is_gpu_failure(error):
+            raise
     return x
 
 

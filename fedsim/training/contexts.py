@@ -26,6 +26,7 @@ from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
 from fedsim.problems.client_loss import TaskLoss
+from fedsim.problems.supervised import device_examples
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
@@ -275,7 +276,8 @@ class ProblemContext(StackContext):
     def _closed_form(self) -> ClosedForm | None:
         """Computes the inputs of all layers, for optimizers that need them. None if not all layers are linear."""
         chain = self._problem.chain()
-        return None if chain is None else ClosedForm(chain, self.lr.device)
+        device = self.lr.device
+        return None if chain is None else ClosedForm(chain, device, device_examples(self._problem, device))
 
     def _gradient(self, x: Tensor, batch: Any, compute: Callable[..., Tensor]) -> Tensor:
         """Return the gradient ``[1, p]`` that ``compute``, a method of the problem, returns for the client's model."""

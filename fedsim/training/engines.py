@@ -22,8 +22,10 @@ from typing_extensions import override
 
 from fedsim.core import step_losses
 from fedsim.core.gpu import reproducible
+from fedsim.core.gpu_errors import is_gpu_full
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
+from fedsim.problems.gradients.device_examples import DeviceExamples, rows_on
 from fedsim.problems.gradients.layers import Chain
 from fedsim.problems.gradients.stackable import StackableModule
 from fedsim.problems.torch_modules.modules import computing_in, copy_to_device
@@ -74,18 +76,22 @@ class ClosedForm(Engine):
     Args:
         chain: the layers, the loss and the examples.
         device: where the examples are copied to, and where all stacks must be.
+        examples: copies the examples, if other engines share them.
     """
 
     name = "torch without autograd"
 
-    def __init__(self, chain: Chain, device: torch.device | str = "cpu") -> None:
+    def __init__(
+        self, chain: Chain, device: torch.device | str = "cpu", examples: DeviceExamples | None = None
+    ) -> None:
+        device = torch.device(device)
         self.layers, self.loss, self.l2, self.examples_of = chain.layers, chain.loss, chain.l2, chain.examples_of
         self.loss_factor = chain.loss_factor
-        self.inputs, self.targets = chain.inputs.to(device), chain.targets.to(device)
-        self.exact = self.inputs.device.type == "cpu"
+        self.inputs, self.targets = (examples or DeviceExamples(device)).place(chain.inputs, chain.targets)
+        self.exact, self.reads_main_memory = device.type == "cpu", self.inputs.is_cpu
         self._widths = [self.layers[0].in_features, *(layer.out_features for layer in self.layers)]
         self._parameter_count = chain.parameter_count
-        self._memory = self.inputs.new_empty(0)
+        self._memory = self.inputs.new_empty(0, device=device)
         self._buffers: dict[tuple[int, int], _Buffers] = {}
 
     @override
@@ -202,8 +208,12 @@ class ClosedForm(Engine):
     def _forward(self, buffers: _Buffers, weights: list[Tensor], biases: list[Tensor | None], examples: Tensor) -> None:
         """Write the examples, their targets and all activations into ``buffers``."""
         flat = examples.reshape(-1)
-        torch.index_select(self.inputs, 0, flat, out=buffers.inputs)
-        torch.index_select(self.targets, 0, flat, out=buffers.targets)
+        if self.reads_main_memory and not buffers.inputs.is_cpu:
+            buffers.inputs.copy_(rows_on(self._memory.device, self.inputs, flat))
+            buffers.targets.copy_(rows_on(self._memory.device, self.targets, flat))
+        else:
+            torch.index_select(self.inputs, 0, flat, out=buffers.inputs)
+            torch.index_select(self.targets, 0, flat, out=buffers.targets)
         for i, layer in enumerate(self.layers):
             output, bias = buffers.activations[i + 1], biases[i]
             torch.bmm(weights[i], buffers.activations[i], out=output)
@@ -279,7 +289,7 @@ class ClosedForm(Engine):
             activations=[inputs.view(k, size, widths[0]).transpose(1, 2), *matrices[:layer_count]],
             gradients=matrices[layer_count:],
             inputs=inputs.view(k * size, widths[0]),
-            targets=self.targets.new_empty(k * size),
+            targets=self.targets.new_empty(k * size, device=self._memory.device),
             minus_one=self._memory.new_full((k, 1, size), -1.0),
         )
         self._buffers[k, size] = buffers
@@ -342,16 +352,21 @@ class Vmapped(Engine):
     Args:
         problem: the module, its loss, and the examples with their targets.
         device: where the examples are copied to, and where all stacks must be.
+        examples: as for :class:`ClosedForm`.
     """
 
     name = "vmap"
     exact = False
 
-    def __init__(self, problem: StackableModule, device: torch.device | str) -> None:
+    def __init__(
+        self, problem: StackableModule, device: torch.device | str, examples: DeviceExamples | None = None
+    ) -> None:
         self.layout, self.precision, self.examples_of = problem.layout, problem.precision, problem.examples_of
         self.loss, self._computing = problem.loss, problem.computing
-        self.inputs, self.targets = problem.inputs.to(device), problem.targets.to(device)
-        self.module = copy_to_device(problem.module, torch.device(device))
+        self._device = torch.device(device)
+        self.module = copy_to_device(problem.module, self._device)
+        self.inputs, self.targets = (examples or DeviceExamples(self._device)).place(problem.inputs, problem.targets)
+        self.reads_main_memory = self.inputs.is_cpu
 
     def can_stack(self) -> bool:
         """Return whether ``vmap`` can run the module, and the padding of a batch leaves its gradient as it is.
@@ -372,9 +387,9 @@ class Vmapped(Engine):
                     self.gradient(x, short, alone)
                 exact.gradient(x, short, alone)
                 exact.gradient(x, Batch(rows, scale), padded)
-        except torch.OutOfMemoryError:
-            raise
-        except Exception:  # user code may raise anything
+        except Exception as error:  # user code may raise anything
+            if is_gpu_full(error):
+                raise
             return False
         return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
 
@@ -393,7 +408,7 @@ class Vmapped(Engine):
     def _saved_bytes(self, examples: int) -> int:
         """Return the size of the tensors that a forward pass for so many examples keeps for the gradient."""
         sizes: list[int] = []
-        inputs = self.inputs[:1].expand(examples, *self.inputs.shape[1:]).clone()
+        inputs = self.inputs[:1].to(self._device).expand(examples, *self.inputs.shape[1:]).clone()
         counting = torch.autograd.graph.saved_tensors_hooks(lambda each: sizes.append(each.nbytes), lambda each: each)
         with torch.enable_grad(), counting, computing_in(self.precision, inputs.device):
             self.module(inputs)
@@ -403,8 +418,8 @@ class Vmapped(Engine):
     def gradient(self, x: Tensor, batch: Batch, out: Tensor) -> None:
         k, size = batch.examples.shape
         flat = batch.examples.reshape(-1)
-        inputs = self.inputs.index_select(0, flat).view(k, size, *self.inputs.shape[1:])
-        targets = self.targets.index_select(0, flat).view(k, size, *self.targets.shape[1:])
+        inputs = rows_on(x.device, self.inputs, flat).view(k, size, *self.inputs.shape[1:])
+        targets = rows_on(x.device, self.targets, flat).view(k, size, *self.targets.shape[1:])
         gradients, losses = vmap(self._gradient_and_loss)(x[:k], inputs, targets, batch.scale[:, :, 0])
         out[:k].copy_(gradients)
         if collector := step_losses.wanted():

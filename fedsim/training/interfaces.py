@@ -77,6 +77,8 @@ class Engine(ABC):
     exact: bool = True
     """Whether the trainer must ensure that a client gets the same bits in any stack. This is not required on a GPU,
     where the bits of a run may depend on the setting ``pool.group``."""
+    reads_main_memory: bool = False
+    """Whether the examples are in main memory. The rows of a batch then stay there, even if the stack is on a GPU."""
 
     def suits(self, batch_size: int) -> bool:
         """Return whether this engine is fast for batches of this size; otherwise the problem's next engine is used."""

@@ -34,13 +34,17 @@ from typing_extensions import override
 from fedsim.client import Context, LocalSGD, StepTerms
 from fedsim.communication.example_privacy import PrivateSteps, ReadsExamplesError, sampling_rate
 from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
+from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.core.randomness import Randomness, seeded
+from fedsim.core.special_cases import GPU_ROUNDING
 from fedsim.core.vectors import aligned_stack, is_aligned, row_norms
+from fedsim.data.batches import moved
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
+from fedsim.problems.gradients.device_examples import DeviceExamples
 from fedsim.problems.gradients.layers import Chain
 from fedsim.problems.gradients.stackable import StackableModule
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, device_examples
 from fedsim.problems.torch_modules.modules import computing_in
 from fedsim.training.batches import Batch, Integers, StackBatches
 from fedsim.training.constraints import constrained, may_change_weights
@@ -53,7 +57,10 @@ from fedsim.training.trainer import GroupTrainer
 Projection = Callable[[Tensor], Tensor]
 
 NUMBERS_AT_ONCE = 2**22
-"""How many numbers the gradients of single examples may have that are stored together."""
+"""How many numbers the gradients of single examples may have that are stored together, for a processor's cache."""
+
+NUMBERS_ON_GPU = 2**27
+"""The same on a GPU. It does not depend on the free memory, because the size of a piece changes the last bits."""
 
 
 def _factors(norms: Tensor, clip: float) -> Tensor:
@@ -68,8 +75,8 @@ class ClippedClosedForm(ClosedForm):
     squared norm is ``||e||^2 ||a||^2``, and that of the bias ``||e||^2``. So all norms are known before any product.
     """
 
-    def __init__(self, chain: Chain, device: torch.device, clip: float) -> None:
-        super().__init__(replace(chain, l2=0.0), device)
+    def __init__(self, chain: Chain, device: torch.device, clip: float, examples: DeviceExamples | None = None) -> None:
+        super().__init__(replace(chain, l2=0.0), device, examples)
         self.clip, self.penalty = clip, chain.l2
 
     @override
@@ -87,7 +94,7 @@ class ClippedClosedForm(ClosedForm):
         for i, errors, inputs in layers:
             squares += errors.square().sum(1) * (inputs.square().sum(2) + (biases[i] is not None))
         factors = (_factors(squares.sqrt(), self.clip) * batch.scale[:, :, 0]).unsqueeze(1)
-        is_finite = bool(squares.isfinite().all())
+        is_finite = squares.is_cpu and bool(squares.isfinite().all())  # a GPU would have to wait for the answer
         weight_gradients, bias_gradients = self._views(out[:k])
         for i, errors, inputs in layers:
             if not is_finite:  # 0 * inf is NaN
@@ -154,7 +161,7 @@ class _PrivateContext(StackContext):
         for row in range(self.running):
             if self._deviations[row]:
                 noise = torch.from_numpy(self._noise_sources[row].standard_normal(means.shape[1], dtype=dtype))
-                means[row].add_(noise.to(means.device), alpha=self._deviations[row] / self._expected[row])
+                means[row].add_(moved(noise, means.device), alpha=self._deviations[row] / self._expected[row])
         return means.to(x.dtype)
 
     @abstractmethod
@@ -230,7 +237,10 @@ class _StackOfChains(_PrivateContext, EngineContext):
                 examples[row] = self._rows[row][0]
                 examples[row, : len(part)], scale[row, : len(part)] = part, 1 / self._expected[row]
             out = aligned_stack(len(x), x) if first else means
-            self._engine.gradient(x, Batch(torch.from_numpy(examples).to(x.device), torch.from_numpy(scale).to(x)), out)
+            chosen, weights = torch.from_numpy(examples), moved(torch.from_numpy(scale).to(x.dtype), x.device)
+            if not self._engine.reads_main_memory:
+                chosen = moved(chosen, x.device)
+            self._engine.gradient(x, Batch(chosen, weights), out)
             if first:
                 means[: len(drawn)] += out[: len(drawn)]
         if self.penalty:
@@ -254,12 +264,13 @@ class _Vectorised:
 
     def __call__(self, x: Tensor, rows: Tensor) -> Tensor | None:
         """Return the gradients ``[k, d]`` at ``x [d]`` of some rows of the data; None if ``vmap`` cannot be used."""
-        problem, rows = self.problem, rows.to(x.device)
+        problem, rows = self.problem, moved(rows, self.problem.inputs.device)
+        batch = moved((problem.inputs[rows], problem.targets[rows]), x.device)
         try:
-            parts = self._gradients(problem.layout.split(x.clone()), problem.inputs[rows], problem.targets[rows])
-        except torch.OutOfMemoryError:
-            raise
-        except Exception:  # user code may raise anything
+            parts = self._gradients(problem.layout.split(x.clone()), *batch)
+        except Exception as error:  # user code may raise anything
+            if is_gpu_failure(error):
+                raise
             self.has_failed = True
             return None
         return torch.cat([each.reshape(len(rows), -1) for each in parts.values()], dim=1)
@@ -271,6 +282,8 @@ class _SingleTask(_PrivateContext, ProblemContext):
     vectorised: _Vectorised | None = None
     constraining: Supervised | None = None
     """The problem, if its module may change its weights in a forward pass."""
+    on_other_pieces: Callable[[], None]
+    """Is called if a GPU divides a batch otherwise than a CPU, and than earlier releases."""
     _rows: Tensor | None = None
 
     @override
@@ -283,16 +296,30 @@ class _SingleTask(_PrivateContext, ProblemContext):
         dtype = torch.promote_types(x.dtype, torch.float32)
         total = torch.zeros_like(project(torch.zeros_like(x)), dtype=dtype)
         self._seeds = Randomness(int(self._seed_sources[0].integers(2**63)))
-        at_once = max(1, NUMBERS_AT_ONCE // x.shape[1])
+        at_once = self._piece_size(x)
         for first in range(0, len(drawn[0]), at_once):
             gradients = project(self._of_examples(x[0].detach(), drawn[0][first : first + at_once])).to(dtype)
             factors = _factors(row_norms(gradients)[:, 0], self._clip)
-            total += factors @ (gradients if factors.all() else gradients.nan_to_num(0.0, 0.0, 0.0))
+            is_finite = factors.is_cpu and factors.all()  # a GPU would have to wait for the answer
+            total += factors @ (gradients if is_finite else gradients.nan_to_num(0.0, 0.0, 0.0))
         # As without privacy, the change comes before the step, and an update still refers to `start`.
         is_start = self._writable_start is not None and x.data_ptr() == self._writable_start.data_ptr()
         if self.constraining is not None and x.stride(1) and not is_start:
             x[0].detach().copy_(constrained(self.constraining, x[0], self._task.client, self._model_seed()))
         return total.div_(self._expected[0])
+
+    def _piece_size(self, x: Tensor) -> int:
+        """Return how many of the gradients of a batch are stored together."""
+        on_cpu = max(1, NUMBERS_AT_ONCE // x.shape[1])
+        if x.is_cpu:
+            return on_cpu
+        size = max(1, NUMBERS_ON_GPU // x.shape[1])
+        if isinstance(self._problem, Supervised):
+            size = min(size, self._problem.micro_batch or size)
+        examples = int(self.samples[0])  # and not the size of the batch, which is private
+        if min(size, examples) != min(on_cpu, examples):
+            self.on_other_pieces()
+        return size
 
     def _of_examples(self, x: Tensor, positions: Integers) -> Tensor:
         """Return the gradient of each of these examples at ``x [d]``, ``[k, d]``."""
@@ -322,7 +349,8 @@ class PrivateTrainer(GroupTrainer):
         # A rule with its own origin may train other numbers than the model's, whose gradients are clipped instead.
         is_plain = not any(rule.has_own_loss or rule.redefines(LocalSGD, "origin") for rule in jobs.values())
         chain = problem.chain() if is_plain and problem.layout.dtype.itemsize >= 4 else None
-        engines = [] if chain is None else [ClippedClosedForm(chain, device, self._private.privacy.clip)]
+        clip = self._private.privacy.clip
+        engines = [] if chain is None else [ClippedClosedForm(chain, device, clip, device_examples(problem, device))]
         if not engines and device.type != "cpu":
             problem = problem.to_device(device)
         super().__init__(problem, jobs, randomness, device, engines, flags=flags)
@@ -361,6 +389,7 @@ class PrivateTrainer(GroupTrainer):
         else:
             context = _SingleTask(tasks, batches, self.randomness, self.device, self.problem)
             context.vectorised = self._vectorised
+            context.on_other_pieces = partial(self._determinism.cases.add, GPU_ROUNDING)
             if self._may_constrain and isinstance(self.problem, Supervised):
                 context.constraining = self.problem
         context.protect(self._private, self._info(tasks[0]).rule.batch_size)

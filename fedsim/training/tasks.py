@@ -37,6 +37,8 @@ class TaskInput:
     """Number of local steps."""
     numbers: Numbers = field(default=(), kw_only=True)
     """The numbers of the local rule that the strategy has changed since the pool got the rule."""
+    is_strict: bool = field(default=True, kw_only=True)
+    """False if the run has given up torch's strict mode, see :mod:`fedsim.training.determinism`."""
 
 
 class Measurements(NamedTuple):
@@ -77,6 +79,8 @@ class TaskResult:
     """What the trial of the local rule has found. The run shows it once."""
     logged: tuple[str, ...] = field(default=(), kw_only=True)
     """The warnings that a Ray worker has logged while it trained the task's group. The driver repeats them."""
+    special_cases: tuple[str, ...] = field(default=(), kw_only=True)
+    """The :mod:`~fedsim.core.special_cases` that the trainer has met."""
 
 
 def out_of_memory_message(tasks: int) -> str:

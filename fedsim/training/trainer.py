@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import copy
 import math
+import traceback
 from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -39,8 +40,10 @@ from fedsim.client.sgd import TRAINING_METHODS, has_users_correction
 from fedsim.core.device_copies import Uploads
 from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
 from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
+from fedsim.core.gpu_errors import SMALLER_MODEL, is_gpu_full, is_rejection
 from fedsim.core.process import HeapGaps, keep_freed_vectors
 from fedsim.core.randomness import Randomness, has_drawn, needs_seeding, seeded
+from fedsim.core.special_cases import GPU_ROUNDING
 from fedsim.core.step_losses import collecting
 from fedsim.core.vectors import all_finite
 from fedsim.legacy.gpu_flags import accepts_single_flags
@@ -51,9 +54,11 @@ from fedsim.problems.supervised import Supervised
 from fedsim.problems.thread_use import thread_use_of
 from fedsim.training.batches import StackBatches, padded_size
 from fedsim.training.contexts import LARGE, EngineContext, NativeContext, ProblemContext, StackContext
-from fedsim.training.engines import ClosedForm, SingleAsPair
+from fedsim.training.determinism import Determinism
+from fedsim.training.engines import ClosedForm, SingleAsPair, Vmapped
 from fedsim.training.interfaces import Engine, EqualBits, Trainer
 from fedsim.training.native import NativeEngine
+from fedsim.training.out_of_memory import is_memory_error, remedy_on_gpu
 from fedsim.training.stacks import finite_rows, on_device, split_rows
 from fedsim.training.tasks import TaskInput, TaskResult, out_of_memory_message
 from fedsim.training.trials import TRIAL_RATE, are_equal, copy_for_trial, forms_agree, other_task, warning_of_two_forms
@@ -113,7 +118,10 @@ class GroupTrainer(Trainer):
         device: torch.device | str = "cpu", engines: Sequence[Engine] = (), *, flags: GpuFlags = DEFAULT_FLAGS,
     ) -> None:  # fmt: skip
         self.problem, self.randomness = problem, randomness
-        self.device, self._flags = torch.device(device), flags
+        self.device = torch.device(device)
+        self._determinism = Determinism(self.device, flags)
+        if any(isinstance(engine, Vmapped) for engine in engines):
+            self._determinism.cases.add(GPU_ROUNDING)
         vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
         keep_freed_vectors(vector_bytes)
         self._gaps = HeapGaps(vector_bytes)
@@ -149,18 +157,20 @@ class GroupTrainer(Trainer):
 
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
+        return self._determinism.train(self._train_group, group)
+
+    def _train_group(self, group: Sequence[TaskInput]) -> list[TaskResult]:
         self._gaps.before_tasks(len(group))
         self._minimum_group_size = 1 if self.engines else len(group)
         tasks_by_key: dict[Any, list[TaskInput]] = {}
         for task in group:
             tasks_by_key.setdefault(self._stack_key(task), []).append(task)
         results: dict[int, TaskResult] = {}
-        with self._flags.applied(self.device):
-            for tasks in tasks_by_key.values():
-                # Tasks with more steps come first, so that the tasks that still train are always the first rows.
-                tasks.sort(key=lambda task: -task.steps if self.problem.samples[task.client] else 0)
-                for task, result in zip(tasks, self._train_compatible(tasks), strict=True):
-                    results[task.id] = result
+        for tasks in tasks_by_key.values():
+            # Tasks with more steps come first, so that the tasks that still train are always the first rows.
+            tasks.sort(key=lambda task: -task.steps if self.problem.samples[task.client] else 0)
+            for task, result in zip(tasks, self._train_compatible(tasks), strict=True):
+                results[task.id] = result
         if self._changed:
             self._changed = {(task.job, unplanned(task.numbers)): self._info(task) for task in group}
         return [results[task.id] for task in group]
@@ -196,6 +206,7 @@ class GroupTrainer(Trainer):
         """Return the results of tasks with the same :meth:`_stack_key`, trained in as few stacks as possible."""
         info = self._info(tasks[0])
         batches = self._make_batches(tasks)
+        before = info.is_compared, info.is_tried
         try:
             if not info.is_compared:
                 self._compare_forms(info, tasks[0])
@@ -207,6 +218,7 @@ class GroupTrainer(Trainer):
             return [TaskResult({}, {}, 0, error=error) for _ in tasks]
         except Exception as error:
             if not is_memory_error(error):
+                info.is_compared, info.is_tried = before  # the group may be trained again, without the strict mode
                 raise
             return [self._failed_result(task, 1, error) for task in tasks]
         stack_count = math.ceil(len(tasks) / largest)
@@ -227,6 +239,7 @@ class GroupTrainer(Trainer):
         steps = np.where(samples > 0, steps, 0)
         batches = StackBatches(clients, earlier_tasks, samples, steps, rule.batch_size, examples_of, self.randomness)
         batches.drop_last = rule.drop_last
+        batches.keeps_rows = bool(self.engines) and self.engines[0].reads_main_memory
         if rule.drop_last or rule.redefines(LocalSGD, "batches_per_epoch"):
             batches.batches_per_epoch = np.clip(rule.batches_per_epoch(samples), 1, batches.batches_per_epoch)
         return batches
@@ -269,8 +282,9 @@ class GroupTrainer(Trainer):
         if len(tasks) == 1 and self._needs_second_row(info):
             rows = tasks * 2
             batches = self._make_batches(rows)
-        context = self._make_context(rows, batches)
+        context = None
         try:
+            context = self._make_context(rows, batches)
             with self._seeded(info, tasks), collecting(context.step_losses if self._has_losses else None):
                 rule = with_numbers(info.rule, tasks[0].numbers)  # a copy, so that other tasks miss what it assigns
                 payload = context.run(rule)
@@ -288,11 +302,14 @@ class GroupTrainer(Trainer):
         except BdbQuit:  # otherwise each task would stop at the breakpoint again
             raise
         except (Exception, SystemExit) as error:
+            if is_rejection(error) or (context is None and not is_memory_error(error)):
+                raise
             if len(tasks) == 1:
-                return [self._failed_result(tasks[0], context.step + 1, error)]
+                return [self._failed_result(tasks[0], None if context is None else context.step + 1, error)]
             if is_memory_error(error) and not self._exact:
                 warn_once(f"{out_of_memory_message(len(tasks))}; they are trained one by one, which rounds differently")
-        del context  # its vectors may be what has filled the memory
+        finally:
+            context = payload = None  # their vectors may be what has filled the memory
         return [result for task in tasks for result in self._train_compatible([task])]
 
     def _needs_second_row(self, info: RuleInfo) -> bool:
@@ -442,15 +459,20 @@ class GroupTrainer(Trainer):
             state[PRIVATE] = sharing.private_part(torch.cat([context.end[row].to(self.device), statistics]))
         return payload, state
 
-    def _failed_result(self, task: TaskInput, step: int, error: BaseException) -> TaskResult:
-        """Return the result of a task whose client code raised ``error`` in a local step, counted from 1."""
+    def _failed_result(self, task: TaskInput, step: int | None, error: BaseException) -> TaskResult:
+        """Return the result of a task that raised ``error`` in a local step, from 1; None if its inputs did not fit."""
         fatal, text = is_memory_error(error), error_text(error)
-        if fatal:
+        rule = self._info(task).rule
+        if self.device.type != "cpu" and is_gpu_full(error):
+            traceback.clear_frames(error.__traceback__)  # their tensors would make the next tasks fail, too
+            remedy = SMALLER_MODEL if step is None else remedy_on_gpu(self.problem, task.client, rule.batch_size)
+            text = f"out of memory on {self.device} for one task alone; {remedy}"
+        elif fatal:
             text = f"{out_of_memory_message(self._minimum_group_size)} ({text})"
-        kind = type(self._info(task).rule)
+        kind = type(rule)
         task_error = TaskError(
             f"{kind.__name__} raised {type(error).__name__}: {text} "
-            f"(client {task.client}, task {task.id}, job '{task.job}', local step {step})",
+            f"(client {task.client}, task {task.id}, job '{task.job}', local step {step or 0})",
             task.id,
             fatal=fatal,
         )
@@ -518,7 +540,9 @@ class GroupTrainer(Trainer):
             with_others = self._last_result(rule, [other, other, task]) if self.engines else first
         except BdbQuit:
             raise
-        except (Exception, SystemExit):  # the rule will raise again when the task is trained
+        except (Exception, SystemExit) as error:  # the rule will raise again when the task is trained
+            if is_rejection(error):
+                raise
             return False
         if not self._exact:
             return not all(torch.allclose(a, b, rtol=1e-2, atol=1e-4) for a, b in zip(first, with_others, strict=True))
@@ -539,11 +563,3 @@ class GroupTrainer(Trainer):
         result = self._make_results(tasks, payload, context)[-1]
         change = [context.change(context.end)[-1]] if with_change else []
         return [*change, *result.payload.values(), *result.state.values()]
-
-
-def is_memory_error(error: BaseException) -> bool:
-    """Return whether the error means that memory ran out. On a CPU, torch raises a plain RuntimeError for this."""
-    if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
-        return True
-    text = error_text(error)
-    return isinstance(error, RuntimeError) and ("can't allocate memory" in text or "not enough memory" in text)

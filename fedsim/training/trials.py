@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from fedsim.client import LocalSGD
+from fedsim.core.gpu_errors import is_rejection
 from fedsim.training.contexts import CorrectionTypeError
 from fedsim.training.tasks import TaskInput
 
@@ -67,7 +68,9 @@ def forms_agree(rule: LocalSGD, start: Tensor, train: Callable[[LocalSGD], list[
             raise
         except CorrectionTypeError:  # the first task reports it
             return True
-        except (Exception, SystemExit):  # an error of `direction` comes again when the task is trained
+        except (Exception, SystemExit) as error:  # an error of `direction` comes again when the task is trained
+            if is_rejection(error):
+                raise
             return None if follows_direction else False
     plain, compiled = results
     if not plain[0].isfinite().all():

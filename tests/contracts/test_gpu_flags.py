@@ -123,7 +123,8 @@ def test_new_tensors_are_not_filled_and_the_programs_flag_returns(own: bool, mon
 def test_a_trainer_still_takes_single_flags() -> None:
     problem = problem_of(nn.Linear(4, 3))
     problem.prepare(2, Randomness(0))
-    assert trainer_for(problem, {}, Randomness(0), "cpu", "auto", True, deterministic=False)._flags == (True, False)
+    trainer = trainer_for(problem, {}, Randomness(0), "cpu", "auto", True, deterministic=False)
+    assert trainer._determinism.flags == (True, False)
 
 
 def test_a_small_run_on_a_cpu_seeks_no_gpu_and_stays_deterministic(monkeypatch, caplog) -> None:

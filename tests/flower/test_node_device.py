@@ -7,6 +7,7 @@ import torch
 from support.grids import deployed, grid_of
 
 from fedsim.flower.node import learner
+from fedsim.training.determinism import Determinism
 
 
 @pytest.mark.slow
@@ -39,3 +40,20 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     assert run.manifest["execution"] == {"deterministic": False}
     assert list(run.events.outcome).count("applied") == 2
     assert asked == {("cuda", True, False), ("cuda:1", True, False)}
+
+
+@pytest.mark.slow
+def test_all_nodes_leave_the_strict_mode_after_one_has(tmp_path, monkeypatch):
+    seen = []
+
+    def rejecting(_, train, group):
+        (result,) = train(group)
+        if group[0].job == "train":
+            seen.append(group[0].is_strict)
+            result.special_cases = ("not_deterministic", "not_strict", "larger_round") if len(seen) == 1 else ()
+        return [result]
+
+    monkeypatch.setattr(Determinism, "train", rejecting)
+    run = deployed(grid_of(tmp_path, "rounds=2"))
+    assert seen == [True] * (len(seen) // 2) + [False] * (len(seen) // 2)
+    assert run.summary["special_cases"] == ["not_deterministic", "not_strict"]

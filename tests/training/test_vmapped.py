@@ -262,6 +262,10 @@ def test_problems_in_main_memory_say_so() -> None:
 
 def test_a_device_that_is_not_there_is_one_clear_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: False)
+    with pytest.raises(ConfigError, match=r"because its build \S+ has no CUDA; install one"):
+        InlinePool(device="cuda")
+    monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: True)
     with pytest.raises(ConfigError, match=r"^device=cuda: torch finds no GPU here; use device=cpu$"):
         InlinePool(device="cuda")
 

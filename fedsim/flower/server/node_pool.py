@@ -54,9 +54,11 @@ from fedsim.core import __version__
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import SimulationError, one_line
 from fedsim.core.randomness import Randomness
+from fedsim.core.special_cases import NOT_STRICT, OF_TASKS
 from fedsim.devices.step_terms import STEP_TIMES
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import (
+    CASES,
     DESCRIBE,
     EVALUATE,
     HELD_OUT,
@@ -330,6 +332,8 @@ class NodePool(Pool):
         records = {"task": request.pack(), "start": start, "extra_tensors": extra_tensors}
         if self.channel.example_accountant is not None:
             records[SAMPLES] = ConfigRecord({"value": self._samples[task.client]})
+        if not task.is_strict:
+            records[CASES] = ConfigRecord({NOT_STRICT: True})
         if task.numbers:
             records[NUMBERS] = ConfigRecord({"value": json.dumps(dict(task.numbers))})
         message_id = self._send(node.id, TRAIN, records)
@@ -644,6 +648,7 @@ class NodePool(Pool):
         state = {MIRRORED: torch.empty(0)} if MIRRORED in reply.content else {}
         loss = reply.content.config_records.get(LOSS, ConfigRecord()).get("value")
         result = TaskResult(update, state, report.steps, loss=loss if isinstance(loss, float) else None)
+        result.special_cases = tuple(each for each in OF_TASKS if each in reply.content.get(CASES, ()))
         return TaskEnd(
             task.id, result, report, message_id=sent.message_id, new_samples=self._recount(node, report.samples)
         )

@@ -245,7 +245,7 @@ class RemoteTasks(Lifecycle):
             task.status = Status.RUNNING
             task.trains_at = task.uploads_at = task.arrives_at = NOT_YET
             self._schedule_deadline(task)
-        sim.pool.hold([task.input for task in with_node if task.input is not None])
+        sim.pool.hold(self._inputs(with_node))
 
     def send(self, before_sending: Callable[[], None]) -> None:
         """Send the tasks whose nodes are free. If there are any, call ``before_sending`` first."""
@@ -273,7 +273,7 @@ class RemoteTasks(Lifecycle):
         if task.client not in self.sim.pool.nodes or (is_repeated and not self._reserve_again(task)):
             self.interrupt(task.client)
         elif task.input is not None:
-            self.sim.pool.hold([task.input])
+            self.sim.pool.hold(self._inputs([task]))
 
     def _reserve_again(self, task: LiveTask) -> bool:
         """Reserve the private steps of a repeated task, which draws new noise; False if too few are left."""

@@ -38,6 +38,11 @@ class Batching(NamedTuple):
     may_sort: bool
     """Whether lazy examples may be sorted by their length."""
 
+    def at_most(self, size: int) -> Batching:
+        """Return the division into batches of at most ``size`` examples."""
+        limit = self.limit._replace(examples=min(size, self.limit.examples))
+        return Batching(min(size, self.size), limit, self.may_sort)
+
 
 class ExampleSet(ABC):
     """A view of inputs ``x`` and targets ``y``. It is made for each use, because a user's subclass may replace them."""
@@ -115,6 +120,21 @@ class _InTensors(ExampleSet):
     @override
     def batches_of(self, rows: Tensor, batching: Batching) -> Iterable[Pair]:
         return map(self.read, torch.split(rows, batching.size))
+
+
+class InMainMemory(_InTensors):
+    """A training set that is too large for a GPU. The rows that are read go to ``device``."""
+
+    __slots__ = ("_device",)
+
+    def __init__(self, x: Tensor, y: Tensor, device: torch.device) -> None:
+        super().__init__(x, y)
+        self._device = device
+
+    @override
+    def read(self, rows: Tensor, seed: int = 0) -> Pair:
+        there: Pair = moved(super().read(rows), self._device)
+        return there
 
 
 class _Lazy(ExampleSet):

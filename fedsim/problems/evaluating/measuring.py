@@ -7,14 +7,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, starmap
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.errors import ConfigError, SimulationError, warn_once
+from fedsim.core.gpu_errors import is_gpu_full, needing_memory
 from fedsim.core.randomness import has_drawn
 from fedsim.data.batches import moved
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit
@@ -40,6 +41,8 @@ from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 __all__: list[str] = []
 
+_Result = TypeVar("_Result")
+
 Forwards = Callable[[Iterable[Pair]], Iterable[Forward]]
 """Computes the forward pass of each batch of an evaluation."""
 
@@ -51,6 +54,18 @@ def load_model(flat: FlatModule, sharing: Sharing | None, x: Tensor) -> nn.Modul
     flat.values.copy_(x)
     flat.bind(flat.values)
     return flat.module
+
+
+def within_memory(compute: Callable[[Batching], _Result], batching: Batching) -> _Result:
+    """Return ``compute(batching)``, with smaller batches if a GPU is full. No setting chooses their size."""
+    while True:
+        try:
+            return compute(batching)
+        except RuntimeError as error:
+            if batching.size == 1 or not is_gpu_full(error):
+                raise
+        warn_once("out of memory on the GPU in an evaluation; it takes smaller batches, which rounds differently")
+        batching = batching.at_most(batching.size // 2)
 
 
 @dataclass(frozen=True, eq=False)
@@ -114,7 +129,8 @@ class Evaluator:
         if device is None or self.gradients.flat.values.device.type != "cpu":
             return self.gradients.flat
         if not on_gpu:
-            on_gpu.append(self.gradients.to_device(device).flat)
+            with needing_memory(device, "the model", kind=ConfigError):
+                on_gpu.append(self.gradients.to_device(device).flat)
         flat: FlatModule = on_gpu[0]
         return flat
 
@@ -126,7 +142,8 @@ class Evaluator:
         if flat is not self.gradients.flat:
             flat.values.copy_(self.gradients.flat.values)
             flat.bind(flat.values)
-        with evaluation_mode(flat.module), self.assistance.flags.applied(flat.values.device):
+        device = flat.values.device
+        with evaluation_mode(flat.module), self.assistance.flags.applied(device), needing_memory(device, "evaluation"):
             yield
 
     @contextmanager
@@ -186,10 +203,11 @@ class Evaluator:
 
     def _measure_sets(self, forwards: Forwards, share: int = 0, shares: int = 1) -> dict[str, Measured]:
         """Measure the loaded model on one of some equal shares of the batches of each of the :meth:`_sets`."""
-        return {
-            prefix: measure_batches(self.measures, forwards(each.batches(self.batching, share, shares)), [len(each)])
-            for prefix, each in self._sets().items()
-        }
+
+        def measured(examples: ExampleSet, batching: Batching) -> Measured:
+            return measure_batches(self.measures, forwards(examples.batches(batching, share, shares)), [len(examples)])
+
+        return {prefix: within_memory(partial(measured, each), self.batching) for prefix, each in self._sets().items()}
 
     def measure_share(self, x: Tensor, share: int, shares: int) -> dict[str, Measured] | None:
         """A worker's part of :meth:`evaluate`; None if a batch has drawn numbers or changed weights for the next."""
@@ -212,8 +230,12 @@ class Evaluator:
     ) -> dict[str, NDArray[np.float64]]:
         """Return the measures ``[groups]`` in :meth:`evaluating`, for consecutive groups of rows with these sizes."""
         parts: Sequence[Tensor] = torch.split(rows, sizes) if self.separates(examples) else [rows]
-        batches = chain.from_iterable(examples.batches_of(part, self.batching) for part in parts)
-        return finished(self.measures, [measure_batches(self.measures, forwards(batches), sizes)], sizes)
+
+        def measured(batching: Batching) -> Measured:
+            batches = chain.from_iterable(examples.batches_of(part, batching) for part in parts)
+            return measure_batches(self.measures, forwards(batches), sizes)
+
+        return finished(self.measures, [within_memory(measured, self.batching)], sizes)
 
     def of_model(self, metric: Callable[..., float], inputs: Any, targets: Tensor) -> float:
         """Compute a :data:`~fedsim.problems.base.ModelMetric`, which calls the model, in :meth:`evaluating`."""
@@ -223,20 +245,24 @@ class Evaluator:
             batch = moved((examples, targets[[0] * len(examples)]), flat.values.device)  # their targets are not known
             return moved(replace(flat.call, own_loss=False)(flat.module, *batch).outputs, examples.device)
 
-        return metric(predict, partial(input_gradient, flat), inputs, targets)
+        with needing_memory(flat.values.device, "a metric of the whole test set", "use fewer test examples"):
+            return metric(predict, partial(input_gradient, flat), inputs, targets)
 
     def example_losses(self, x: Tensor, examples: ExampleSet, rows: Tensor | None = None) -> Tensor:
         """Return the loss of the model ``x`` for each example, or for some rows. It must be ``by_example``."""
         loss, call = self.gradients.flat.loss, self.gradients.flat.call
         at_once = 1 if call.own_loss else self.at_once  # the module's loss is a mean over its batch
         batching = Batching(at_once, self.limit._replace(examples=at_once), may_sort=False)
-        batches = examples.batches(batching) if rows is None else examples.batches_of(rows, batching)
-        with self._loaded(x):
-            losses: list[Tensor] = [
+
+        def losses(batching: Batching) -> list[Tensor]:
+            batches = examples.batches(batching) if rows is None else examples.batches_of(rows, batching)
+            return [
                 loss.precisely(each.outputs, each.targets) if each.loss is None else each.loss.reshape(1)
                 for each in starmap(self._forward, batches)
             ]
-        return torch.cat(losses).to(x.device)
+
+        with self._loaded(x):
+            return torch.cat(within_memory(losses, batching)).to(x.device)
 
     def try_metrics(self, metrics: Mapping[str, Measure]) -> None:
         """Compute the user's among some metrics for test examples from all parts of the set.

@@ -30,6 +30,7 @@ from torch.nn import functional
 from fedsim.core.checks import check_choice
 from fedsim.core.device_copies import mirrored, readable
 from fedsim.core.errors import ConfigError, SimulationError, error_text
+from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.data.labels import IGNORED
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.torch_modules.calls import PLAIN, Forward, ModuleCall
@@ -78,9 +79,9 @@ class Measure:
             return self._value(outputs, targets)
         try:
             return self._value(outputs, targets)
-        except torch.OutOfMemoryError:
-            raise
-        except (RuntimeError, TypeError):  # a user's function may have tensors in main memory, or use NumPy
+        except (RuntimeError, TypeError) as error:  # a user's function may have tensors in main memory, or use NumPy
+            if is_gpu_failure(error):
+                raise
             value = self._value(outputs.cpu(), targets.cpu())
             return value.to(outputs.device) if isinstance(value, Tensor) else value
 
@@ -315,6 +316,8 @@ def _naming_errors(column: str, measure: Measure, examples: int) -> Iterator[Non
     try:
         yield
     except Exception as error:  # user code may raise anything
+        if is_gpu_failure(error):
+            raise
         key = "problem.loss" if column == "loss" else "problem.metrics"
         text = f"{type(error).__name__}: {error_text(error)}"
         raise SimulationError(f"{key}={measure.name}: fails for {examples} examples: {text}") from error

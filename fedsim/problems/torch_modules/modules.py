@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.gpu_errors import SMALLER_MODEL, is_gpu_full
 from fedsim.core.randomness import seeded
 from fedsim.problems.torch_modules.frozen import is_huggingface, shared_weights
 from fedsim.problems.torch_modules.references import deep_copy
@@ -148,11 +149,11 @@ def without_hub_kernels(module: nn.Module) -> nn.Module:
     return module
 
 
-def copy_to_device(module: nn.Module, device: torch.device) -> nn.Module:
+def copy_to_device(module: nn.Module, device: torch.device, remedy: str = SMALLER_MODEL) -> nn.Module:
     """A copy of a module on a device. Weights stay tied; tensors and devices in plain attributes are moved, too.
 
     Raises:
-        ConfigError: if the module cannot be copied or moved.
+        ConfigError: if the module cannot be copied or moved; with ``remedy`` if it does not fit.
     """
     try:
         memo = {}
@@ -172,9 +173,10 @@ def copy_to_device(module: nn.Module, device: torch.device) -> nn.Module:
                     vars(part)[name] = type(each)(device)
         if any(isinstance(part, torch.jit.ScriptModule) for part in other.modules()):  # its copy ignores the memo
             other.to(device)
-    except torch.OutOfMemoryError:
-        raise ConfigError(f"model: {type(module).__name__} does not fit into the memory of {device}") from None
     except Exception as error:  # user code may raise anything
+        if is_gpu_full(error):
+            line = f"model: {type(module).__name__} does not fit into the memory of {device}; {remedy}"
+            raise ConfigError(line) from None
         reason = error_text(error).partition(". ")[0]
         raise ConfigError(f"model: {type(module).__name__} cannot be moved to {device} ({reason})") from error
     return other

@@ -15,7 +15,14 @@ from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
 from fedsim.core.files import open_plain, read_json
-from fedsim.core.special_cases import CHANGED_PENALTY, LARGER_ROUND, LOWERED_STEPS, RATE_AFTER_DRAW, SPECIAL_CASES
+from fedsim.core.special_cases import (
+    CHANGED_PENALTY,
+    GPU_ROUNDING,
+    LARGER_ROUND,
+    LOWERED_STEPS,
+    RATE_AFTER_DRAW,
+    SPECIAL_CASES,
+)
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import guarantee_of
 from fedsim.runs.loading import DEPLOYMENT_FILE
@@ -268,6 +275,7 @@ def _of_special_case(case: str, text: str) -> dict[str, CorrectedResult]:
 
 BY_SPECIAL_CASE = {
     **_of_special_case(CHANGED_PENALTY, "a change of FedADMM's rho biased the global model"),
+    **_of_special_case(GPU_ROUNDING, "GPU runs rounded otherwise in stacks, DP-SGD, fused attention and server passes"),
     **_of_special_case(LARGER_ROUND, "a round with more tasks than drawn clients used only the fastest of them"),
     **_of_special_case(LOWERED_STEPS, "clients could make other steps than were logged, if a rule lowered ctx.steps"),
     **_of_special_case(RATE_AFTER_DRAW, "the server missed a change of the learning rate in dispatch or schedule"),

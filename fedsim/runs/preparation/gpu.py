@@ -1,10 +1,17 @@
-"""Tells the user of a GPU that a run leaves idle, and of a setting that needs one."""
+"""Tells the user of a GPU that a run leaves idle, of a setting that needs one, and of its failures at the server."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import torch
 
 from fedsim.core.errors import warn_once
+from fedsim.core.gpu_errors import forget_shown_warnings, needing_memory, on_alert
+from fedsim.core.special_cases import NOT_DETERMINISTIC
+from fedsim.problems.server_examples import ExamplesAtServer
 from fedsim.problems.supervised import Supervised
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes
@@ -22,3 +29,23 @@ def note_unused_gpu(sim: Simulation) -> None:
         warn_once("This large model trains on the CPU, although the machine has a GPU. To use it, set pool.device=cuda")
     elif torch.backends.mps.is_available():
         warn_once("This large model trains on the CPU, because fedsim does not support this machine's Apple GPU")
+
+
+@contextmanager
+def watching_gpu(sim: Simulation) -> Iterator[None]:
+    """Context of a run, which reports if the server's GPU is missing, not deterministic or full."""
+    if sim.pool.device != "cpu" and sim.pool._assistance().device is None:
+        warn_once(
+            f"pool.device={sim.pool.device}: only the workers have GPUs, so evaluations and the server's passes use "
+            "the CPU; to change this, start the run on a node with a GPU"
+        )
+    with ExitStack() as stack:
+        if sim.pool.device != "cpu":
+            forget_shown_warnings()
+            stack.enter_context(on_alert(partial(sim.note_case, NOT_DETERMINISTIC)))
+        if isinstance(examples := sim.examples_at_server, ExamplesAtServer):
+            # Backward passes and optimizers run in the strategy's code, so only the whole run contains them.
+            remedy = "lower problem.micro_batch, and the rows of each gradient (FedDF: strategy.server_batch_size)"
+            stack.enter_context(needing_memory(examples.device, "the passes over the server's examples", remedy))
+            stack.enter_context(examples.backward_flags)
+        yield

@@ -18,6 +18,7 @@ from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError, FedsimError, error_text, warn_once
 from fedsim.core.files import shown
 from fedsim.core.gpu import available_device, reproducible
+from fedsim.core.gpu_errors import needing_memory
 from fedsim.data.batches import map_tensors, moved, tensors_in
 from fedsim.data.encoding import Encoding
 from fedsim.problems.labelled import client_number
@@ -88,11 +89,17 @@ def predict(
     built = without_hub_kernels(build_module(model, encoding, interface, run.config))
     is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
     load_weights(built, tensors, run.manifest, _name(run), is_trained)
+    remedy = "predict with --device cpu"
     if place.type != "cpu":
-        built = copy_to_device(built, place)
+        built = copy_to_device(built, place, remedy)
     try:
         ids = None if id_column is None else ids_of(inputs, encoding, id_column)
-        with evaluation_mode(built), reproducible(place), _following(model, built):
+        with (
+            evaluation_mode(built),
+            reproducible(place),
+            _following(model, built),
+            needing_memory(place, "a batch", remedy),
+        ):
             if interface.texts and encoding.targets == "sequence":
                 table, files = predict_texts(built, model, inputs, encoding, interface)
             else:

@@ -1,0 +1,65 @@
+"""Trains groups of tasks on a GPU as deterministically as torch can, and reports where it cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+
+from fedsim.core.gpu import GpuFlags
+from fedsim.core.gpu_errors import forget_shown_warnings, is_rejection, on_alert, strict_mode
+from fedsim.core.special_cases import GPU_ROUNDING, NOT_DETERMINISTIC, NOT_STRICT
+from fedsim.training.tasks import TaskInput, TaskResult
+
+__all__: list[str] = []
+
+Train = Callable[[Sequence[TaskInput]], list[TaskResult]]
+
+_WARN_ONLY = 1
+"""A result of ``torch.get_deterministic_debug_mode``."""
+
+
+class Determinism:
+    """Applies the flags of a pool to the training on a GPU.
+
+    With fused attention, tasks are trained in torch's strict mode. If it rejects an operation, their group is trained
+    again in the mode that only warns. Training does not write to its inputs, and draws keyed random numbers, so the
+    first attempt leaves no trace. The run keeps this choice, and passes it on as ``TaskInput.is_strict``.
+    """
+
+    def __init__(self, device: torch.device, flags: GpuFlags) -> None:
+        self.device, self.flags = device, flags
+        self.cases: set[str] = set()
+        """The special cases so far. All later results have them, because the run may discard the first."""
+        if device.type != "cpu":
+            forget_shown_warnings()
+
+    def train(self, train: Train, group: Sequence[TaskInput]) -> list[TaskResult]:
+        """Return the results of ``train`` for a group, with their ``special_cases``."""
+        if self.device.type == "cpu":
+            return train(group)
+        with self.flags.applied(self.device), on_alert(partial(self.cases.add, NOT_DETERMINISTIC)):
+            results = self._strictly(train, group) or train(group)
+        for result in results:
+            result.special_cases = tuple(sorted(self.cases))
+        return results
+
+    def _strictly(self, train: Train, group: Sequence[TaskInput]) -> list[TaskResult] | None:
+        """Return the results in the strict mode; None if it is not wanted, or has rejected an operation."""
+        if not (self.flags.fused_attention and self.flags.deterministic):
+            return None
+        if torch.get_deterministic_debug_mode() != _WARN_ONLY:  # the program itself has asked for errors
+            return None
+        if NOT_STRICT in self.cases or not all(task.is_strict for task in group):
+            return None
+        with strict_mode():
+            try:
+                results = train(group)
+            except Exception as error:
+                if not is_rejection(error):
+                    raise
+                self.cases |= {NOT_STRICT, NOT_DETERMINISTIC}
+                return None
+        self.cases.add(GPU_ROUNDING)
+        return results

@@ -1,0 +1,129 @@
+"""Torch's strict mode on the stand-in for a GPU, and the marks of runs that cannot be repeated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from support.gpu_runs import assert_same_model, interrupt, network, rule, simulate
+from support.second_device import DEVICE, second_device
+from torch import Tensor, nn
+
+import fedsim
+from fedsim.core.errors import Interrupted
+from fedsim.report import make_report
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.feddf import FedDF
+from fedsim.strategies.scaffold import Scaffold
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default:put_ does not have")]
+
+FUSED, WARNS, STRICT = {"fused_attention": True}, 1, 2
+MODES: list[int] = []
+
+
+@pytest.fixture(autouse=True)
+def device() -> Iterator[None]:
+    MODES.clear()
+    with second_device():
+        yield
+    assert not torch.are_deterministic_algorithms_enabled()
+
+
+def unrepeatable() -> None:
+    torch.zeros(1).put_(torch.tensor([0]), torch.ones(1))  # torch rejects this on a CPU, too
+
+
+class Late(nn.Module):
+    """Is not deterministic from its second strict pass, when a step has changed weights, buffers and generators."""
+
+    def __init__(self, first: int = 2) -> None:
+        super().__init__()
+        self.first = first
+
+    def forward(self, x: Tensor) -> Tensor:
+        if x.device == DEVICE and self.training:
+            MODES.append(torch.get_deterministic_debug_mode())
+            if MODES.count(STRICT) >= self.first:
+                unrepeatable()
+        return x
+
+
+def is_marked(run: fedsim.Run) -> bool:
+    return any("not deterministic" in line for line in make_report([run]).warnings)
+
+
+def test_fused_attention_is_strict_and_has_no_mark() -> None:
+    assert not is_marked(simulate(network(Late(99), nn.Dropout()), pool=FUSED))
+    assert set(MODES) == {STRICT}
+
+
+@pytest.mark.parametrize("kind", ["one by one", "stacks", "private"])
+def test_a_rejected_task_is_repeated_from_its_inputs(kind: str, caplog) -> None:
+    layers = [nn.BatchNorm1d(6, momentum=None), nn.Dropout()] if kind == "one by one" else []
+    model, method = network(*layers, Late(4)), FedAvg if kind == "private" else Scaffold
+    more = {"privacy": fedsim.ExampleNoise()} if kind == "private" else {}
+    plain, repeated = (simulate(model, method(rule()), pool=pool, **more) for pool in ({}, FUSED))
+    assert_same_model(repeated, plain)
+    assert repeated.guarantee == plain.guarantee
+    assert (MODES.count(STRICT), is_marked(plain), is_marked(repeated)) == (4, False, True)
+    assert caplog.text.count("no deterministic implementation") == 1
+
+
+def test_a_resumed_run_keeps_its_mode_and_its_mark(tmp_path: Path) -> None:
+    model = network(Late(), nn.Dropout())
+    with pytest.raises(Interrupted):
+        simulate(model, pool=FUSED, out=tmp_path / "run", observer=interrupt)
+    MODES.clear()
+    assert is_marked(simulate(model, pool=FUSED, out=tmp_path / "run", resume=True))
+    assert set(MODES) == {WARNS}
+
+
+def test_a_rejected_loss_does_not_move_to_the_cpu() -> None:
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        if outputs.device == DEVICE and outputs.requires_grad:
+            unrepeatable()
+        return nn.functional.cross_entropy(outputs, targets)
+
+    assert is_marked(simulate(network(), problem={"loss": loss}, pool=FUSED))
+
+
+def test_torchs_warning_marks_each_run() -> None:
+    def score(outputs: Tensor, targets: Tensor) -> float:
+        unrepeatable()
+        return 0.0
+
+    assert is_marked(simulate(network(Late(0))))
+    assert is_marked(simulate(network(), problem={"metrics": {"score": score}}))
+
+
+def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
+    torch.use_deterministic_algorithms(True)
+    try:
+        with pytest.raises(fedsim.SimulationError, match="put_ does not have a deterministic"):
+            simulate(network(Late(), nn.Dropout()), pool=FUSED)
+    finally:
+        torch.use_deterministic_algorithms(False)
+
+
+@pytest.mark.parametrize("kind", ["stacks", "server", "private", "fused", "unchanged", "cpu"])
+def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(kind: str, tmp_path, caplog) -> None:
+    def run(**more: object) -> fedsim.Run:
+        settings = {
+            "server": {"strategy": FedDF(rule(), steps=1), "problem": {"server_examples": 0.1}},
+            "private": {"privacy": fedsim.ExampleNoise(), "problem": {"micro_batch": 4}},
+            "fused": {"pool": FUSED},
+        }
+        settings["cpu"] = settings["server"] | {"pool": {"device": "cpu"}}
+        model = network(nn.GELU()) if kind in ("stacks", "cpu") else network()
+        return simulate(model, out=tmp_path / "run", **settings.get(kind, {}), **more)
+
+    with patch("fedsim.runs.provenance.identity.__version__", "0.7.0"), pytest.raises(Interrupted):
+        run(observer=interrupt)
+    resumed, expected = run(resume=True, allow_changes=True), int(kind not in ("unchanged", "cpu"))
+    assert caplog.text.count("GPU runs rounded otherwise") == expected
+    assert sum("GPU runs rounded otherwise" in line for line in make_report([resumed]).warnings) == expected
+    assert is_marked(resumed) == (kind == "fused")
