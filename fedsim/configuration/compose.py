@@ -10,25 +10,32 @@ from __future__ import annotations
 import contextlib
 import pickle
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from hydra import initialize_config_module
 from hydra.core.global_hydra import GlobalHydra
-from hydra.core.override_parser.types import Override
+from hydra.core.override_parser.types import Override, OverrideType
 from hydra.errors import HydraException, MissingConfigException
 from hydra.types import RunMode
 from omegaconf import Container, DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
     CONFIG_MODULE,
     CONFIG_NAME,
+    EXECUTION,
     GROUPS,
+    PARTS,
     PROVIDED,
     check_unambiguous,
     is_ours,
+    load_choice,
     our_name,
+    package_of,
+    read_choice,
 )
 from fedsim.configuration.constructors import parameters
 from fedsim.configuration.error_texts import first_line, unknown_choice, unknown_key
@@ -37,6 +44,7 @@ from fedsim.configuration.inheritance import (
     ChosenParts,
 )
 from fedsim.configuration.inherited_config import with_inherited
+from fedsim.configuration.kinds import SUBDIR, Composed, Kind, kind_of
 from fedsim.configuration.other_files import is_own_group
 from fedsim.configuration.overrides import (
     parse,
@@ -45,6 +53,7 @@ from fedsim.configuration.overrides import (
 from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
+from fedsim.core.repeats import keep_for_run, run_warnings
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 
@@ -83,11 +92,20 @@ def compose(overrides: Sequence[str], mode: RunMode = RunMode.RUN) -> DictConfig
 
 
 class Composer:
-    """Composes many configurations quickly. Hydra only composes one for each combination of choices."""
+    """Composes many configurations quickly. Hydra composes at most one for each combination of choices.
 
-    def __init__(self) -> None:
-        self._composed: dict[tuple[str, ...], bytes] = {}
-        """Pickled, because loading is several times faster than OmegaConf's ``deepcopy``."""
+    Args:
+        shared: overrides that precede those of each configuration, such as the settings of Hydra in a sweep.
+    """
+
+    def __init__(self, shared: Sequence[str] = ()) -> None:
+        self._shared = shared
+        self._composed: dict[tuple[str, ...], tuple[bytes, list[str]]] = {}
+        """Hydra's results and their warnings. Pickled, because loading is much faster than OmegaConf's ``deepcopy``."""
+        self._templates: dict[tuple[str, ...], tuple[str, ...]] = {}
+        """A key of ``_composed`` with only plain choices, by the same key without the names of these choices."""
+        self._kinds: dict[tuple[str, ...], Kind] = {}
+        self._parts: dict[tuple[str, ...], ChosenParts] = {}
 
     def __call__(self, overrides: Sequence[str]) -> DictConfig:
         """Return the configuration for some overrides, including the section ``hydra``.
@@ -95,7 +113,40 @@ class Composer:
         Raises:
             ConfigError: naming the wrong override, and the key that was probably meant.
         """
-        given = parse(todays_overrides(overrides))
+        return self._in_full(self._parse(overrides))[0]
+
+    def settings(self, overrides: Sequence[str], number: int | None = None) -> Composed:
+        """Return the settings of a run, with ``number`` as that of its job; errors as for a call.
+
+        Only the first run of each :mod:`kind <fedsim.configuration.kinds>` is composed in full.
+        """
+        given = self._parse(overrides)
+        parsed = _with_defaults(given)
+        key = kind_of(parsed)
+        kind = self._kinds.get(key)
+        if kind is None or (changes := kind.changes(parsed)) is None:
+            with run_warnings() as warned:
+                config, applied = self._in_full(given)
+            _set_number(config, number)
+            kind, changes = Kind(config, parsed, list(warned)), {}
+            if applied == parsed:
+                self._kinds[key] = kind
+        for text in kind.warnings:
+            keep_for_run(text)
+        return Composed(
+            kind.values(changes),
+            dict(kind.choices),
+            list({each.key_or_group: str(each.input_line) for each in given}.values()),
+            str(changes.get(SUBDIR, kind.subdir)),
+            kind.needs_job,
+            partial(_config_of, kind.pickled, changes, given, number),
+        )
+
+    def _parse(self, overrides: Sequence[str]) -> list[Override]:
+        return parse(todays_overrides([*self._shared, *overrides]))
+
+    def _in_full(self, given: Sequence[Override]) -> tuple[DictConfig, list[Override] | None]:
+        """Return a configuration, and the overrides that have made it; None if old names have changed it since."""
         config, parsed, lines = with_inherited(given, self._chosen, self)
         # Hydra composes all choices before it sets values. So the values can be set here, in a copy.
         last = {each.key_or_group: each for each in parsed}  # a later `++key=value` is set by Hydra, and must stay
@@ -104,36 +155,102 @@ class Composer:
         for each in value_overrides:
             _set_value(config, each)
         _store_overrides(config, given)  # Hydra has only stored the others
-        _translate_old_names(config, {each.key_or_group for each in parsed})
+        is_translated = _translate_old_names(config, {each.key_or_group for each in parsed})
         for line in lines:
             warn_once(line)
-        return config
+        return config, None if is_translated else parsed
 
     def parts(self, overrides: Sequence[str]) -> ChosenParts:
         """Return the parts that overrides choose, also if these lack some of their keys."""
-        given = parse(todays_overrides(overrides))
-        config, _, _ = with_inherited(given, self._chosen, self)
-        return ChosenParts.of(config, {each.key_or_group: each.value() for each in given})
+        given = self._parse(overrides)
+        key = kind_of(_with_defaults(given))
+        if key not in self._parts:
+            config, _, _ = with_inherited(given, self._chosen, self)
+            self._parts[key] = ChosenParts.of(config, {each.key_or_group: each.value() for each in given})
+        return self._parts[key]
 
     def _chosen(self, given: Sequence[Override]) -> tuple[DictConfig, list[Override]]:
         """Return the configuration before values are set, and the overrides with those that the choices add."""
-        command = with_experiment({each.key_or_group: each.value() for each in given}, Path.cwd())
-        if any(is_own_group(each.key_or_group, Path.cwd()) for each in given):
-            command["experiment"] = None  # its file may set anything, so no defaults may replace its values
-        moved = parse(adapter_overrides(command, Path.cwd()))
-        command |= {each.key_or_group: each.value() for each in moved}
-        own = parse(own_default_overrides(command, Path.cwd()))
-        parsed = [*parse([_with_our_name(each) for each in own]), *given, *moved]
+        parsed = _with_defaults(given)
         other_overrides = tuple(str(each.input_line) for each in parsed if not sets_value(each))
-        if _needs_iid({each.key_or_group: each.value() for each in own}, command):
-            other_overrides += ("partition=iid",)
         if other_overrides not in self._composed:
-            composed = compose(other_overrides)
-            for plugin in ("launcher", "sweeper"):  # a member reads these names, which may be those of a user's files
-                composed.hydra.runtime.choices[f"hydra/{plugin}"] = plugin_choice(composed, plugin)
-            self._composed[other_overrides] = pickle.dumps(composed)
-            check_unambiguous({each.key_or_group for each in parsed}, choice_names(composed.hydra), Path.cwd())
-        return pickle.loads(self._composed[other_overrides]), parsed
+            with run_warnings() as warned:
+                composed = self._with_choices(other_overrides)
+                for plugin in ("launcher", "sweeper"):  # a member reads these names, which may be of a user's files
+                    composed.hydra.runtime.choices[f"hydra/{plugin}"] = plugin_choice(composed, plugin)
+                check_unambiguous({each.key_or_group for each in parsed}, choice_names(composed.hydra), Path.cwd())
+            self._composed[other_overrides] = pickle.dumps(composed), list(warned)
+        pickled, warnings = self._composed[other_overrides]
+        for text in warnings:
+            keep_for_run(text)
+        return pickle.loads(pickled), parsed
+
+    def _with_choices(self, overrides: tuple[str, ...]) -> DictConfig:
+        """Return ``compose(overrides)``. Exchanging plain choices in an earlier result is twenty times as fast."""
+        files = _plain_choices(overrides)
+        if files is None:
+            return compose(overrides)
+        key = tuple(files[each].parent.name if each in files else each for each in overrides)
+        earlier = self._templates.setdefault(key, overrides)
+        if earlier not in self._composed:
+            return compose(overrides)
+        config: DictConfig = pickle.loads(self._composed[earlier][0])
+        with open_dict(config):
+            for path in (files[each] for each in overrides if each in files):
+                group = path.parent.name
+                config[group] = load_choice(group, path)
+                config.hydra.runtime.choices[group] = path.stem
+        return config
+
+
+def _plain_choices(overrides: Sequence[str]) -> dict[str, Path] | None:
+    """Return the file of each override that is not for Hydra; None unless all are *plain* choices.
+
+    A plain choice is one of fedsim's that sets nothing outside its group.
+    """
+    files = {}
+    for each in parse(overrides):
+        group, name = each.key_or_group, str(each.value())
+        if group.startswith("hydra.") or (group in PLUGINS and name == "fedsim"):
+            continue
+        is_choice = each.type is OverrideType.CHANGE and each.package is None and group in (*PARTS, *EXECUTION)
+        if not (is_choice and name.isidentifier() and is_ours(group, name, Path.cwd())):
+            return None
+        path = CONFIG_FOLDER / group / f"{name}.yaml"
+        if package_of(path) or "defaults" in read_choice(group, path):
+            return None
+        files[str(each.input_line)] = path
+    return files
+
+
+def _with_defaults(given: Sequence[Override]) -> list[Override]:
+    """Return overrides with those that their choices add."""
+    folder = Path.cwd()
+    command = with_experiment({each.key_or_group: each.value() for each in given}, folder)
+    if any(is_own_group(each.key_or_group, folder) for each in given):
+        command["experiment"] = None  # its file may set anything, so no defaults may replace its values
+    moved = parse(adapter_overrides(command, folder))
+    command |= {each.key_or_group: each.value() for each in moved}
+    own = parse(own_default_overrides(command, folder))
+    parsed = [*parse([_with_our_name(each) for each in own]), *given, *moved]
+    if _needs_iid({each.key_or_group: each.value() for each in own}, command):
+        parsed += parse(["partition=iid"])
+    return parsed
+
+
+def _config_of(pickled: bytes, changes: Mapping[str, Any], given: Sequence[Override], number: int | None) -> DictConfig:
+    """Return the configuration of a run, given that of another run of its kind."""
+    config: DictConfig = pickle.loads(pickled)
+    for key, value in changes.items():
+        OmegaConf.update(config, key, value)
+    _store_overrides(config, given)
+    _set_number(config, number)
+    return config
+
+
+def _set_number(config: DictConfig, number: int | None) -> None:
+    if number is not None:
+        config.hydra.job.num, config.hydra.job.id = number, str(number)
 
 
 def _with_our_name(default: Override) -> str:
@@ -142,8 +259,8 @@ def _with_our_name(default: Override) -> str:
     return f"{key}={our_name(key, str(default.value()), Path.cwd())}" if key in GROUPS else str(default.input_line)
 
 
-def _translate_old_names(config: DictConfig, given: Collection[str]) -> None:
-    """Replace the classes and keys of the first release in a composed configuration; ``given`` as in ``translate``."""
+def _translate_old_names(config: DictConfig, given: Collection[str]) -> bool:
+    """Replace the first release's classes and keys; return whether there were any. ``given`` as in ``translate``."""
     values = {group: OmegaConf.to_container(config[group]) for group in GROUPS if OmegaConf.is_dict(config.get(group))}
     names = dict(config.hydra.runtime.choices)
     changes = translate(values, names, given)
@@ -154,6 +271,7 @@ def _translate_old_names(config: DictConfig, given: Collection[str]) -> None:
             config.hydra.runtime.choices = names
             for group, section in values.items():
                 config[group] = section
+    return bool(changes)
 
 
 def _needs_iid(own: Mapping[str, Any], command: Mapping[str, Any]) -> bool:

@@ -6,6 +6,7 @@ sweepers. None of them takes the place of a file of fedsim or Hydra, because the
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from hydra.core.config_search_path import ConfigSearchPath
@@ -31,7 +32,7 @@ from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 
 def is_own_group(key: str, folder: Path) -> bool:
     """Return whether the key of an override names a folder in ``folder/conf``, and no group or setting of fedsim."""
-    if not key or key in GROUPS or not (folder / "conf" / key).is_dir():
+    if not key or key in GROUPS or not os.path.isdir(os.path.join(folder, "conf", key)):  # pathlib is slow here
         return False
     return key not in read_settings(CONFIG_FOLDER / f"{CONFIG_NAME}.yaml") and not key.startswith("hydra/")
 

@@ -59,7 +59,7 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
         return [] if {"experiment", "model._target_"} & given.keys() else _pretrained_overrides(given, path)
     if path is None or {"problem", "experiment", "initial", "strategy._target_"} & given.keys():
         return []
-    target = load_choice("strategy", path).get("_target_")  # a preset has none: its file states all that it changes
+    target = read_choice("strategy", path).get("_target_")  # a preset has none: its file states all that it changes
     kind = locate(target, "strategy._target_") if isinstance(target, str) else None
     if not hasattr(kind, "own_defaults"):
         return []

@@ -10,9 +10,11 @@ import errno
 import io
 import json
 import os
+import pickle
 import re
 import stat
 from collections.abc import Iterable
+from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
 
@@ -93,9 +95,14 @@ def read_yaml(path: str | os.PathLike[str]) -> Any:
 
     Anchors are rejected, because a few lines with anchors can expand to more values than fit into memory.
     """
+    return pickle.loads(_parsed_yaml(read_text(path)))
+
+
+@lru_cache(maxsize=4096)
+def _parsed_yaml(text: str) -> bytes:
+    """Return the pickle of the value in a text. Cached: each stage of a study reads the settings of all its runs."""
     import yaml
 
-    text = read_text(path)
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # ten times as fast, if PyYAML was built with it
     try:
         depth = 0
@@ -105,7 +112,7 @@ def read_yaml(path: str | os.PathLike[str]) -> Any:
                 raise ValueError("is nested too deeply")
             if getattr(event, "anchor", None):
                 raise ValueError("has anchors (&name), write the values out")
-        return yaml.load(text, loader)
+        return pickle.dumps(yaml.load(text, loader))
     except Exception as error:  # PyYAML raises many types of errors
         raise ValueError(error_text(error)) from None
 

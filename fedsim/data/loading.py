@@ -15,6 +15,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset, Source
 from fedsim.data.encoding import Encoding
 from fedsim.data.hashing import content_sha256
+from fedsim.data.reading import step
 from fedsim.data.target_kinds import target_kind
 from fedsim.data.user_sets import (
     NoTensorError,
@@ -60,6 +61,7 @@ def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
     return Dataset.from_arrays(*arrays, targets=targets)
 
 
+@step
 def load_and_hash(
     source: Dataset | Source, targets: str = "classes", encoding: Encoding | None = None
 ) -> tuple[Dataset, str]:

@@ -1,4 +1,7 @@
-"""Lets a stored run replace single steps of reading its data, so that it gets the examples that it began with."""
+"""Lets a stored run replace single steps of reading its data, so that it gets the examples that it began with.
+
+A sweep replaces the whole loading, so that its runs share their data.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,11 @@ class Reading:
             yield
         finally:
             _READINGS.reset(token)
+
+
+def applied_readings() -> tuple[Reading, ...]:
+    """Return the readings whose steps are used now."""
+    return _READINGS.get()
 
 
 def step(function: _Step) -> _Step:

@@ -477,6 +477,8 @@ _SEVENTH = (
 )
 
 _EIGHTH = (
+    ("sweeps.launcher", "sweeps.member_process", "MESSAGE_SECONDS _PipeStream"),
+    ("sweeps.launcher", "sweeps.processes", "ALL_SIGNALS process_context"),
     ("runs.preparation.unused", "core.repeats", "logger"),
     ("runs.storage.recorder", "core.repeats", "TERMINAL"),
     ("flower.attendance", "flower.server.attendance"),

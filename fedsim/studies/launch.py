@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import io
 import sys
 from collections.abc import Iterator, Sequence
@@ -17,20 +18,22 @@ from omegaconf import open_dict
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import PLUGINS, compose, initialized_hydra
 from fedsim.configuration.hydra_versions import plugin_choice
-from fedsim.core.errors import error_text, user_traceback
+from fedsim.configuration.overrides import parse
 from fedsim.core.shell import quoted
-from fedsim.runs import Run, is_complete, load, print_warning
+from fedsim.runs import Run, is_complete, load
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.longer import continue_shorter
-from fedsim.studies.plan import PlannedRun
+from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import TUNING
 from fedsim.sweeps.checks import MemberChecks, print_alike_once
-from fedsim.sweeps.command import _compose_sweep, _plugin_settings
+from fedsim.sweeps.command import _compose_sweep, _plugin_settings, runs_here
+from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.internals import Callbacks
+from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.loader import MemberLoader
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import existing_names, member_key
-from fedsim.sweeps.repeating import print_repetition
+from fedsim.sweeps.other_seeds import OtherSeeds
 
 
 class Launch:
@@ -50,7 +53,15 @@ class Launch:
         overrides = ["hydra.mode=MULTIRUN", *overrides]
         # An experiment that the study uses may name other plugins, which are for its own sweeps.
         overrides += [f"{key}=fedsim" for key in PLUGINS if not any(each.startswith(f"{key}=") for each in overrides)]
-        self._overrides = [*overrides, *_plugin_settings(_compose_sweep(overrides), overrides, jobs)]
+        self._config = _compose_sweep(overrides)
+        self.overrides = [*overrides, *_plugin_settings(self._config, overrides, jobs)]
+        if any(each.startswith("hydra.launcher.") for each in overrides):  # they were left out until they were checked
+            self._config = compose(overrides, RunMode.MULTIRUN)
+        if jobs is not None:
+            self._config.hydra.launcher.processes = jobs
+        self.runs_here = runs_here(self._config)
+        self.plan: Plan | None = None
+        """A plan with the same ``overrides``. The launcher does not repeat what it has composed and checked."""
         self._allow_changes, self._verbose = allow_changes, verbose
         self.final_runs = 0
         """The number of runs after the tuning, for the estimate of the study's time."""
@@ -59,8 +70,10 @@ class Launch:
         self, runs: Sequence[PlannedRun], folder: Path, columns: Sequence[str], pause: Pause | None = None
     ) -> None:
         """Run what is not complete in ``folder``, up to a ``pause``. ``columns`` are those of its ``index.csv``."""
-        config = compose([*self._overrides, f"hydra.sweep.dir={quoted(folder, literally=True)}"], RunMode.MULTIRUN)
+        config, in_folder = copy.deepcopy(self._config), f"hydra.sweep.dir={quoted(folder, literally=True)}"
         with open_dict(config):
+            config.hydra.overrides.hydra = [*self.overrides, in_folder]
+            config.hydra.sweep.dir = parse([in_folder])[0].value()
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
         runs = continue_shorter(runs, paths, folder)
@@ -79,11 +92,13 @@ class Launch:
         with initialized_hydra() as hydra, without_main_script():
             context = HydraContext(MemberLoader(hydra.config_loader, runner), Callbacks(config))
             launcher = Plugins.instance().instantiate_launcher(context, runner, config)
+            if self.plan is not None and isinstance(launcher, ProcessLauncher):
+                launcher.composer = self.plan.composer
+                launcher.seeds = OtherSeeds(self.plan.checked)
             for run, result in zip(runs, launcher.launch(members, initial_job_idx=0), strict=False):
                 if result.status is JobStatus.FAILED:  # fedsim's launcher has printed its errors
-                    sys.stderr.write(user_traceback(error := _error_of(result)))
-                    print_warning(f"{run.name}: {error_text(error)}")
-                    print_repetition(run.name, [*self._overrides, *run.overrides], run.choices["pool"])
+                    words = [*self.overrides, *run.overrides]
+                    report_failure(paths[run.name], Failure.of(_error_of(result)), words, run.choices["pool"])
 
 
 def _error_of(result: JobReturn) -> BaseException:
@@ -108,6 +123,8 @@ def without_main_script() -> Iterator[None]:
 
 def folders_of(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Path]:
     """Return the folder of each run by its name. A run that exists keeps its folder, whose name may be another one."""
+    if all(is_complete(folder / each.name) for each in runs):  # a name has the hash of the settings
+        return {each.name: folder / each.name for each in runs}
     names = existing_names(folder, [each.config for each in runs])
     return {each.name: folder / names.get(member_key(each.config, each.choices), each.name) for each in runs}
 

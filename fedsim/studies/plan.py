@@ -13,7 +13,6 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import left_out_line, merged
-from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.concurrency import Allowance, unequal_concurrency
 from fedsim.core.costs import JOULES, limited_costs
 from fedsim.core.errors import ConfigError
@@ -38,6 +37,7 @@ from fedsim.studies.values import value_text
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
+from fedsim.sweeps.other_seeds import without_seed
 from fedsim.sweeps.shared_settings import Fitted, fit, key_of
 
 OF_IMAGES = ({"data.mean", "data.std"}, {"data.augment"})
@@ -68,12 +68,15 @@ class Plan:
         hydra_overrides: settings of Hydra from the command line, such as its search path.
         trust: allow code that is not part of fedsim.
         rerun: replace runs that exist.
+        runs_here: also check this machine's memory, which is otherwise left to the launcher.
 
     Raises:
         ConfigError: naming the method and the setting.
     """
 
-    def __init__(self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool) -> None:
+    def __init__(
+        self, study: Study, hydra_overrides: Sequence[str], trust: bool, rerun: bool, runs_here: bool = False
+    ) -> None:
         study = checked_removals(study)
         self.study, self.rerun = study, rerun
         self.cases = cases_of(study)
@@ -82,8 +85,9 @@ class Plan:
         self._studies = {case.label: alone for case, alone in self.cases}
         self.has_workers = False
         """Whether some runs train in worker processes."""
-        self._search_path = [each for each in hydra_overrides if each.startswith("hydra.searchpath")]
-        self._composer = Composer() if trust else WaryComposer()
+        self.composer = Composer(hydra_overrides) if trust else WaryComposer(hydra_overrides)
+        self.checked: set[str] = set()
+        """The settings that have passed all checks, also that of the memory, by :func:`without_seed`."""
         self._fitted: dict[tuple[str, str], Fitted] = {}
         """The overrides that a run uses and those that it leaves out, by name and values of the grid."""
         self._replaced: dict[str, dict[str, str]] = {}
@@ -92,7 +96,7 @@ class Plan:
         """The metrics of the initial model, by :func:`data_key`."""
         self.folds: dict[str, Sequence[int | None]] = {}
         """The folds that each method runs, by its name; only None without cross-validation."""
-        self._checks = MemberChecks()
+        self._checks = MemberChecks(runs_here)
         self.warnings = list(study.warnings)
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []
@@ -122,14 +126,12 @@ class Plan:
         for seed in seeds:
             given = [*self._fitted[method.name, repr(point)].kept, f"seed={seed}"]
             given += [] if fold is None else [f"data.fold={fold}"]
-            composed = self._composer(given)
-            config, choices = resolved(composed), choice_names(composed.hydra)
+            config, choices = self.composer.settings(given)[:2]
             words = [choices.get("strategy", "run"), *(f"{key.rpartition('.')[2]}-{point[key]}" for key in point)]
             words += [] if fold is None else [f"fold{fold}"]
             readable = re.sub(r"[^\w.-]+", "-", "_".join(words), flags=re.ASCII)[:100]
             digest = hashlib.sha256(repr(member_key(config, choices)).encode()).hexdigest()[:10]
-            overrides = [each for each in given if each not in self._search_path]
-            runs.append(PlannedRun(f"{readable}_seed{seed}_{digest}", overrides, config, choices))
+            runs.append(PlannedRun(f"{readable}_seed{seed}_{digest}", given, config, choices))
         return runs
 
     def add(self, method: Method, point: Mapping[str, Any]) -> None:
@@ -196,13 +198,13 @@ class Plan:
         no_limits = dict.fromkeys(LIMITS)  # an experiment may bring any of them
         settings = merged(no_limits, shared, own, {"overwrite": self.rerun})
         scenario = next(case.scenario for case, _ in self.cases if case.label == method.case)
-        replaced = replaced_keys(self.study, scenario, method, settings, self._composer, self._search_path, rejected)
+        replaced = replaced_keys(self.study, scenario, method, settings, self.composer, rejected)
         for key, choice in replaced.items():
             self._replaced.setdefault(f"{key}={value_text(settings.pop(key))}", {})[method.name] = choice
-        overrides = [*self._search_path, *overrides_of(settings)]
+        overrides = overrides_of(settings)
         if method.epochs and "experiment" in settings:
-            overrides += without_federation(settings, self._composer, self._search_path)
-        return fit(overrides, self._composer, may_drop={key_of(key) for key in shared}.__contains__)
+            overrides += without_federation(settings, self.composer)
+        return fit(overrides, self.composer, may_drop={key_of(key) for key in shared}.__contains__)
 
     def _check_shared(self) -> None:
         """Reject a setting of the study or a scenario that no method can use, and name those that leave one out."""
@@ -349,6 +351,8 @@ class Plan:
             is_compared = method.case in claim.cases and method.label in (claim.method, *claim.against)
             if claim.by == JOULES and is_compared and not isinstance(assembly.system.costs, Energy):
                 raise ConfigError(f"claims: by={JOULES}: {limited_costs()[JOULES].if_missing}")
+        if self._checks.runs_here:
+            self.checked.add(without_seed(run.config, run.choices))
         self._note_folds(method, getattr(assembly.problem, "data", None))
         if point == method.points[0]:
             self._check_label(method, run.choices["strategy"])

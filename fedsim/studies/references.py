@@ -30,7 +30,7 @@ def is_of_federations(key: str) -> bool:
     return key_of(key).partition(".")[0] in (*OF_FEDERATIONS, "cohort", "patience")
 
 
-def without_federation(settings: Mapping[str, Any], composer: Composer, search_path: Sequence[str]) -> list[str]:
+def without_federation(settings: Mapping[str, Any], composer: Composer, search_path: Sequence[str] = ()) -> list[str]:
     """Return the overrides that undo what the ``experiment`` of a reference line sets in ``OF_FEDERATIONS``."""
     own = {key_of(key).partition(".")[0] for key in settings if key != "strategy" and not key.startswith("~")}
     groups = [group for group in OF_FEDERATIONS if group not in own]

@@ -38,7 +38,6 @@ def replaced_keys(
     method: Method,
     settings: Layer,
     composer: Composer,
-    search_path: Sequence[str],
     rejected: Collection[str],
 ) -> dict[str, str]:
     """Return :func:`left_out` for the run of a method in a scenario, given all its ``settings``."""
@@ -47,7 +46,7 @@ def replaced_keys(
     def parts_of(layer: Layer) -> ChosenParts:
         if is_wary:  # `check_names` has not seen the values that the command line has replaced
             layer = {key: each for key, each in layer.items() if settings.get(key) == each or not _danger(key, each)}
-        return composer.parts([*search_path, *overrides_of(layer)])
+        return composer.parts(overrides_of(layer))
 
     base, file, typed = study.layers
     of_scenario = study.scenarios[scenario].settings if scenario else {}
@@ -56,7 +55,7 @@ def replaced_keys(
         file = {"strategy": settings["strategy"], **file}
     checked = {*(typed.keys() - of_scenario.keys() - of_base.keys()), *study.vary, *own, *method.grid}
     with distrusting(REMEDY) if is_wary else contextlib.nullcontext(), contextlib.suppress(ConfigError):
-        new = composer.parts([*search_path, *overrides_of(settings)])
+        new = composer.parts(overrides_of(settings))
         found = left_out([base, file, typed, of_scenario, of_base], new, parts_of, rejected)
         return {key: choice for key, choice in found.items() if key in settings and key not in checked}
     return {}  # the check of the run reports the error

@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
 from fedsim.configuration.compose import Composer
+from fedsim.configuration.kinds import Composed
 from fedsim.configuration.resolving import resolved
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
@@ -75,6 +76,17 @@ class WaryComposer(Composer):
     def __call__(self, overrides: Sequence[str]) -> DictConfig:
         with distrusting(REMEDY):
             config = super().__call__(overrides)
-        if code := foreign_code(resolved(config)):
-            raise ConfigError(f"its {code}; {REMEDY}")
+        _reject_foreign(resolved(config))
         return config
+
+    @override
+    def settings(self, overrides: Sequence[str], number: int | None = None) -> Composed:
+        with distrusting(REMEDY):
+            composed = super().settings(overrides, number)
+        _reject_foreign(composed.values)
+        return composed
+
+
+def _reject_foreign(config: Mapping[str, Any]) -> None:
+    if code := foreign_code(config):
+        raise ConfigError(f"its {code}; {REMEDY}")

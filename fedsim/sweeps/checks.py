@@ -24,6 +24,7 @@ from fedsim.runs.storage.directory import in_use
 from fedsim.runs.storage.summary import allowance_of
 from fedsim.simulation.program import ServerProgram
 from fedsim.sweeps.members import Action, MemberRunner, data_key, initial_entry, next_action
+from fedsim.sweeps.shared_data import with_shared_data
 
 
 class MemberChecks:
@@ -34,7 +35,7 @@ class MemberChecks:
     """
 
     def __init__(self, runs_here: bool = False) -> None:
-        self._runs_here = runs_here
+        self.runs_here = runs_here
         self._data: dict[str, dict[str, Any]] = {}
         """Results of :func:`~fedsim.runs.provenance.identity.data_identity`, by :func:`data_key`."""
         self._latest: dict[tuple[str, int], Problem] = {}
@@ -46,7 +47,8 @@ class MemberChecks:
         key = data_key(assembly), assembly.seed
         if key not in self._latest:
             self.forget_data()
-            assembly.prepare()
+            with with_shared_data(assembly):
+                assembly.prepare()
             self._latest[key] = assembly.problem
         return self._latest[key]
 
@@ -83,7 +85,7 @@ class MemberChecks:
             problem = copy.copy(self.problem_of(assembly))  # an attack replaces the examples
             sim = prepare(assembly.setup(problem=problem, is_loaded=True, resumed=resumed))
             check_own_models(strategy, problem, assembly.checkpoint, out=Path())
-            if self._runs_here:
+            if self.runs_here:
                 gigabytes = assembly.checkpoint.client_gigabytes
                 check_memory(sim, None if gigabytes is None else 1e9 * gigabytes)
             prepare_training(sim)

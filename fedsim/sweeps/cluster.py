@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import shutil
-import sys
 import tempfile
 import time
 from collections import deque
@@ -20,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text, one_line, user_traceback
+from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text
 from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.process.threads import limit_threads
@@ -28,7 +27,7 @@ from fedsim.core.repeats import keep_for_run, print_for_a_run, run_warnings, sho
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
-from fedsim.runs import load, print_warning
+from fedsim.runs import load
 from fedsim.runs.loading import IDENTITY_FILE, pause_status
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
 from fedsim.runs.parts import named_code, objects_of
@@ -39,9 +38,9 @@ from fedsim.runs.provenance.stored_files import rewritten_files
 from fedsim.runs.results import format_seconds
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.sweeps.checks import changed_files
+from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.members import Action, data_key, next_action
-from fedsim.sweeps.repeating import print_repetition
 
 __all__: list[str] = []
 
@@ -137,7 +136,6 @@ def run_on_cluster(
                 if not _receive(result, run, inputs):
                     index.set(run.path.name, status="failed")
                     failed.append(run)
-                    print_repetition(run.path.name, run.overrides, run.choices["pool"])
                 else:
                     index.set(run.path.name, status=pause_status(run.path) or "complete")
                     if verbose:
@@ -199,7 +197,7 @@ class Inputs:
 class _Returned(NamedTuple):
     """The result of :func:`_run_on_node`, and the topic of each warning of the run, by text."""
 
-    files: dict[str, bytes] | str
+    files: dict[str, bytes] | Failure
     warnings: Mapping[str, str]
 
 
@@ -215,8 +213,8 @@ def _run_on_node(
     config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None,
     settings: Mapping[str, Any] | None = None, readings: Readings | None = None, pause: Pause | None = None,
     paused_files: Mapping[str, bytes] | None = None,
-) -> dict[str, bytes] | str:  # fmt: skip
-    """Make a run, and return the content of its files by relative path; or the user's frames and the error."""
+) -> dict[str, bytes] | Failure:  # fmt: skip
+    """Make a run, and return the content of its files by relative path; or its error."""
     limit_threads(1)  # the task has reserved one core
     with contextlib.suppress(OSError):  # only runs with the user's data or code need the folder
         os.chdir(start_folder)
@@ -236,8 +234,7 @@ def _run_on_node(
             with contextlib.suppress(PausedError):
                 assembly.run(resume=resume)
         except Exception as error:  # user code may raise anything
-            text = str(error) if isinstance(error, FedsimError) else f"{type(error).__name__}: {error_text(error)}"
-            return user_traceback(error) + one_line(text)
+            return Failure.of(error)
         return _read_files(out)
 
 
@@ -260,22 +257,22 @@ def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> _Retu
         except ray.exceptions.RayError as error:
             _check_head(head, this_node)  # without a head, all tasks fail
             if not isinstance(error, ray.exceptions.GetTimeoutError):  # large files take time to arrive
-                return _Returned(error_text(getattr(error, "cause", error)), {})
+                return _Returned(Failure(error_text(getattr(error, "cause", error))), {})
         else:
             return returned
 
 
-def _receive(files: Mapping[str, bytes] | str, run: ClusterRun, inputs: Inputs) -> bool:
+def _receive(files: Mapping[str, bytes] | Failure, run: ClusterRun, inputs: Inputs) -> bool:
     """Write the result of :func:`_run_on_node`, all files or none; return whether the run is complete or paused."""
     path = run.path
-    if not isinstance(files, str):
+    if not isinstance(files, Failure):
         manifest = json.loads(files.get("manifest.json") or files[IDENTITY_FILE])
         if others := inputs.differences(run, manifest):
-            files = f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
-    if isinstance(files, str):
-        frames, end, message = files.rpartition("\n")
-        sys.stderr.write(frames + end)
-        print_warning(f"{path.name}: {message}")
+            files = Failure(
+                f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
+            )
+    if isinstance(files, Failure):
+        report_failure(path, files, run.overrides, run.choices["pool"])
         return False
     try:
         with tempfile.TemporaryDirectory(prefix=".draft-", dir=path.parent) as temporary:

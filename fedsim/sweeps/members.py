@@ -53,6 +53,7 @@ from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.script_values import lost_value, module_values
+from fedsim.sweeps.shared_data import with_shared_data
 
 if TYPE_CHECKING:
     from fedsim.runs.simulate import Observer
@@ -273,9 +274,8 @@ class MemberRunner:
     early_warnings: dict[MemberKey, Sequence[str]] = field(default_factory=dict)
     pause: Pause | None = None
 
-    @run_warnings()
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
-        """Execute the actions that :func:`next_action` returns, until the member is complete or paused.
+        """Call :meth:`run` for the member of the present job of Hydra.
 
         Args:
             config: the configuration of the member, including the section ``hydra``.
@@ -284,18 +284,27 @@ class MemberRunner:
         Returns:
             The value of a search's objective; None in other sweeps.
         """
-        adopt_settings(self.settings)
-        receive(self.code)
-        shown_texts().update(self.shown)
         hydra = HydraConfig.get()
         path = Path(hydra.sweep.dir, hydra.sweep.subdir)
         choices = choice_names(hydra)
-        for text in self.early_warnings.get(member_key(resolved(config), choices), ()):
-            keep_for_run(text)
         if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not config.overwrite:
             path = path.with_name(prefixed(method_prefix(path.parent, path.name, choices), path.name))
+        is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
+        return self.run(resolved(config), choices, path, observer, is_search)
+
+    @run_warnings()
+    def run(
+        self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path, observer: Observer | None = None,
+        is_search: bool = False,
+    ) -> float | None:  # fmt: skip
+        """Execute the actions that :func:`next_action` returns, until the member in ``path`` is complete or paused."""
+        adopt_settings(self.settings)
+        receive(self.code)
+        shown_texts().update(self.shown)
+        for text in self.early_warnings.get(member_key(values, choices), ()):
+            keep_for_run(text)
         while True:
-            assembly = Assembly({**resolved(config), "out": str(path)}, choices)
+            assembly = Assembly({**values, "out": str(path)}, choices)
             self.readings.choose(assembly, path)
             if isinstance(assembly.problem, LabelledProblem):  # the sweep has printed the findings once for all
                 assembly.problem.check_data_quietly()
@@ -310,14 +319,15 @@ class MemberRunner:
             assembly.overwrite = action is Action.REPLACE
             assembly.checkpoint._fedsim_pause = self.pause
             try:
-                run = assembly.run(observer, resume=action is Action.RESUME, allow_changes=self.allow_changes)
+                with with_shared_data(assembly):
+                    run = assembly.run(observer, resume=action is Action.RESUME, allow_changes=self.allow_changes)
             except PausedError:
                 return None
             except ConfigError:
                 # Another process may have started the member after `next_action` had read its folder. Then the next
                 # action is a different one now, and the loop continues with this action. Otherwise the error is real.
                 assembly.overwrite = False  # with True, `next_action` would return REPLACE for any run in the folder
-                if config.overwrite or next_action(assembly, path, self.allow_changes) is action:
+                if values["overwrite"] or next_action(assembly, path, self.allow_changes) is action:
                     raise
                 continue
             if (warning := lost_value(self.values)) and is_new(warning):
@@ -326,7 +336,6 @@ class MemberRunner:
                 print(run.describe())
             path = run.path or path  # a run of an earlier release may have been computed again in another folder
             break
-        is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
         return Objective.of(assembly).score(load(path)) if is_search else None
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,9 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.hydra_versions import register_resolver
+from fedsim.configuration.kinds import Composed
 from fedsim.configuration.resolving import as_current_job
+from fedsim.core import __version__
 from fedsim.core.errors import FedsimError
 from fedsim.runs import load
 from fedsim.runs.loading import MARKER
@@ -29,6 +32,9 @@ LONGEST_NAME = 150
 LONGEST_BYTES = 240
 """The same in UTF-8. File systems allow 255 bytes."""
 
+DEFAULT_NAME = "${member_name:"
+"""The beginning of ``hydra.sweep.subdir`` if fedsim names the folders."""
+
 METHOD_GROUPS = (
     "strategy", "local", "optimizer", "schedule", "selection", "server", "aggregator", "topology", "compression",
     "privacy",
@@ -42,8 +48,12 @@ def member_name(*keys: str, _root_: DictConfig) -> str:
     The name contains the member's values of ``keys``. Choices such as ``strategy=fedbuff`` appear without their key,
     and a hyphen separates a key from a word. Yaml files call this function as ``${member_name:strategy,seed}``.
     """
-    words = []  # joined by underscores
     overrides: Any = OmegaConf.to_container(_root_.hydra.overrides.task)
+    return _name_of(keys, overrides) or str(_root_.hydra.job.num)
+
+
+def _name_of(keys: Sequence[str], overrides: Sequence[str]) -> str:
+    words = []  # joined by underscores
     for key, _, value in (each.partition("=") for each in overrides):
         if key in keys:
             short_key = "" if key in GROUPS else key.rpartition(".")[2]
@@ -51,7 +61,7 @@ def member_name(*keys: str, _root_: DictConfig) -> str:
             words.append(f"{short_key}{separator}{value}")
     # There is no "=" in a name, because pandas would read a folder `key=value` as a partition of a table.
     name = "".join(each if each.isalnum() or each in "._-+," else "-" for each in "_".join(words))
-    return _cut(name) or str(_root_.hydra.job.num)
+    return _cut(name)
 
 
 def _cut(name: str) -> str:
@@ -92,10 +102,19 @@ def subdir(config: DictConfig) -> str:
         return str(config.hydra.sweep.subdir)
 
 
+def folder_name(member: Composed, number: int) -> str:
+    """Return :func:`subdir` for a member and its number. The usual names need no configuration, which takes 20 ms."""
+    if "${" not in member.subdir:
+        return member.subdir
+    if keys := re.fullmatch(re.escape(DEFAULT_NAME) + r"([\w.,]*)\}", member.subdir):
+        return _name_of(keys[1].split(","), member.overrides) or str(number)
+    return subdir(member.config())
+
+
 def has_default_name(hydra: Any) -> bool:
     """Return whether fedsim names the folder of a member, given the section ``hydra`` of its configuration."""
     unresolved: Any = OmegaConf.to_container(hydra.sweep)
-    return str(unresolved["subdir"]).startswith("${member_name:")
+    return str(unresolved["subdir"]).startswith(DEFAULT_NAME)
 
 
 register_resolver("member_name", member_name)
@@ -129,12 +148,16 @@ def existing_names(folder: Path, configs: Iterable[Mapping[str, Any]] = ()) -> d
     """
     names: dict[MemberKey, str] = {}
     markers = sorted(folder.glob(f"*/{MARKER}"))
-    complete = Completer((each, implied_by(each)) for each in configs if markers)
+    wanted = {config_sha256(each): each for each in configs if markers}
+    complete: Completer | None = None
     for marker in markers:
         with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
             run = load(marker.parent)
             manifest = run.manifest
-            name = home(marker.parent).name
-            for sha256 in (manifest["config_sha256"], config_sha256(complete(run.config, manifest))):
-                names.setdefault((sha256, manifest["data_path"], manifest["choices"].get("strategy")), name)
+            name = (marker.parent if manifest.get("fedsim") == __version__ else home(marker.parent)).name
+            others = manifest["data_path"], manifest["choices"].get("strategy")
+            names.setdefault((manifest["config_sha256"], *others), name)
+            if manifest["config_sha256"] not in wanted:
+                complete = complete or Completer((each, implied_by(each)) for each in wanted.values())
+                names.setdefault((config_sha256(complete(run.config, manifest)), *others), name)
     return names

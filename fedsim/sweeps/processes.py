@@ -22,7 +22,7 @@ from typing import Any
 
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
 
-PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas", "fedsim.data.tables.parts", "fedsim.data.checks"]
+PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas", "psutil", "fedsim.data.tables.parts", "fedsim.data.checks"]
 """Modules that every member needs. They are imported once for all, because this takes longer than many runs."""
 
 ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}
@@ -55,7 +55,7 @@ def process_context() -> ForkServerContext | SpawnContext:
     if not can_fork():
         return get_context("spawn")
     context = get_context("forkserver")
-    context.set_forkserver_preload(PRELOADED)
+    context.set_forkserver_preload(["fedsim.cli.preloading"])
     folder = tempfile.gettempdir()
     if len(os.fsencode(folder)) > LONGEST_FOLDER:
         folder = next((each for each in SOCKET_FOLDERS if os.access(each, os.W_OK)), folder)

@@ -100,8 +100,11 @@ def fit(member: Member, composer: Compose, may_drop: MayDrop | None = None) -> F
     dropped: dict[str, ConfigError] = {}
     while True:
         try:
-            config = composer(kept)
-            values, choices = resolved(config), choice_names(config.hydra)
+            if isinstance(composer, Composer):
+                values, choices = composer.settings(kept)[:2]
+            else:
+                config = composer(kept)
+                values, choices = resolved(config), choice_names(config.hydra)
             Assembly({**values, "out": None}, choices)
         except ConfigError as error:
             unused = [each for each in kept if _is_named(each, error) and (may_drop is None or may_drop(key_of(each)))]

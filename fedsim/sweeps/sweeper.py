@@ -40,8 +40,9 @@ class GridSweeper(Sweeper):
     @override
     def sweep(self, arguments: list[str]) -> None:
         members = members_of(self.sweep_config, [*grid_words(self.params), *arguments])
-        composer = getattr(self.launcher, "composer", None) or Composer()  # shared, so that nothing is composed twice
-        members = without_unused(members, composer=lambda member: composer([*self.hydra_overrides, *member]))
+        # Shared with the launcher, so that nothing is composed twice.
+        composer = getattr(self.launcher, "composer", None) or Composer(self.hydra_overrides)
+        members = without_unused(members, composer=composer)
         distinct = [list(each) for each in dict.fromkeys(map(tuple, members))]
         for result in self.launcher.launch(distinct, initial_job_idx=0):
             _ = result.return_value  # raises the exception of a member that has failed

@@ -68,11 +68,7 @@ def check_members(
     hydra_overrides = [each for each in overrides if each.startswith("hydra")]
     settings = [each for each in overrides if not each.startswith("hydra")]
     members = probes(settings) if is_search else members_of(config, settings)
-    composer = Composer()
-
-    def compose(member: Sequence[str]) -> DictConfig:
-        return composer([*hydra_overrides, *member])
-
+    compose = Composer(hydra_overrides)
     optional = optional_keys(members, compose) if sweeper != "fedsim" else set()
     if optional:
         members = [fit(each, compose, optional.__contains__).kept for each in members]

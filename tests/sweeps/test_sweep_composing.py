@@ -145,14 +145,14 @@ def test_no_member_changes_another(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_sweep_composes_no_more_often_than_it_has_choices(
+def test_a_sweep_composes_plain_choices_once_and_each_preset_once(
     compositions: list[Sequence[str]], launched: list[tuple[str, str]]
 ) -> None:
     few = ["problem=none", "clients=8", "cohort=2", "rounds=2"]
-    assert main(["run", "-m", *few, "strategy=fedavg,fedbuff", "seed=range(5)", "out=sweep"]) == 0
-    assert len(launched) == 10
+    assert main(["run", "-m", *few, "strategy=fedavg,fedbuff,fedadam", "seed=range(5)", "out=sweep"]) == 0
+    assert len(launched) == 15
     assert [[one for one in made if "strategy=" in one] for made in compositions] == [
-        ["strategy=fedavg"], ["strategy=fedbuff"]
+        ["strategy=fedavg"], ["strategy=fedadam"]
     ]  # fmt: skip
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import sys
@@ -90,6 +91,12 @@ def free_memory() -> float:
     used, (addresses, _) = psutil.Process().memory_info(), resource.getrlimit(resource.RLIMIT_AS)
     limits = [psutil.virtual_memory().available, usable_memory() - used.rss]
     return max(0.0, float(min(limits if addresses == resource.RLIM_INFINITY else [*limits, addresses - used.vms])))
+
+
+def reset_peak_memory() -> None:
+    """Let :func:`peak_memory` begin again with the present memory. Only Linux can do so."""
+    with contextlib.suppress(OSError):
+        Path("/proc/self/clear_refs").write_text("5")
 
 
 def peak_memory() -> int:

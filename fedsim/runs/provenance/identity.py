@@ -380,10 +380,22 @@ def _fedsim_code() -> dict[str, str]:
     package = Path(core.__file__).parents[1]
     # In a checkout, the strategies are beside the package. In an installed package, they are inside.
     strategies = package / "strategies" if (package / "strategies").is_dir() else package.parent / "strategies"
-    files = {path.relative_to(package).as_posix(): path for path in package.rglob("*.py") if path.parent.name != "conf"}
-    files |= {path.relative_to(package).as_posix(): path for path in package.glob("training/native/*.[ch]")}
-    files |= {f"strategies/{path.name}": path for path in strategies.glob("*.py")}
-    return {f"fedsim/{name}": file_sha256(path) for name, path in files.items()}
+    return _package_code() | {f"fedsim/strategies/{path.name}": file_sha256(path) for path in strategies.glob("*.py")}
+
+
+@lru_cache(maxsize=1)
+def _package_code() -> dict[str, str]:
+    package = Path(core.__file__).parents[1]
+    files = [path for path in package.rglob("*.py") if path.parent.name != "conf"]
+    files += package.glob("training/native/*.[ch]")
+    return {f"fedsim/{path.relative_to(package).as_posix()}": file_sha256(path) for path in files}
+
+
+def read_installation() -> None:
+    """Hash fedsim's code and read the versions now, for forked processes. These hash only the strategies again."""
+    _package_code()
+    for name in VERSIONS:
+        _installed(name)
 
 
 def vector_sha256(model: Tensor) -> str:

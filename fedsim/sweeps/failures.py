@@ -1,0 +1,81 @@
+"""Shows the errors of a command's runs. Equal errors give one traceback and a count."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import traceback
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
+from pathlib import Path
+from typing import NamedTuple
+
+from fedsim.core.errors import FedsimError, error_text, user_traceback
+from fedsim.core.files import write
+from fedsim.core.repeats import without_numbers
+from fedsim.runs import print_warning
+from fedsim.runs.storage.directory import RunDirectory
+from fedsim.sweeps.repeating import print_repetition
+
+__all__: list[str] = []
+
+
+class Failure(NamedTuple):
+    """The error of one run: its message, the frames that the terminal shows before it, and the whole traceback."""
+
+    message: str
+    frames: str = ""
+    whole: str = ""
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failure:
+        """Describe an exception."""
+        whole = "".join(traceback.format_exception(error))
+        if isinstance(error, (FedsimError, MemoryError)):
+            return cls(str(error) or error_text(error), user_traceback(error), whole)
+        frames = "".join(["Traceback (most recent call last):\n", *traceback.format_tb(error.__traceback__)])
+        return cls("".join(traceback.format_exception_only(error)).strip(), user_traceback(error) or frames, whole)
+
+
+_SHOWN: ContextVar[dict[tuple[str, str], dict[Path, str]]] = ContextVar("failures")
+"""For each error that the present command has shown, the message of each run by its folder."""
+
+
+@contextlib.contextmanager
+def counting_failures() -> Iterator[None]:
+    """Context of a command. At its end, each error that several runs have had gets a line with their number."""
+    token = _SHOWN.set({})
+    try:
+        yield
+    finally:
+        repeated = [runs for runs in _SHOWN.get().values() if len(runs) > 1]
+        _SHOWN.reset(token)
+        for runs in repeated:
+            text = f"{len(runs)} runs failed with the error of {next(iter(runs)).name}"
+            if len(set(runs.values())) > 1:
+                text += ", apart from its numbers"
+            print_warning(text)
+
+
+def report_failure(path: Path, failure: Failure, overrides: Sequence[str], pool: str) -> None:
+    """Record the error of the run in ``path``. If it is new, show it, and how to repeat the run.
+
+    Errors are equal if they have the same frames, and their messages differ at most in numbers: with another seed, one
+    bug occurs at another client and time.
+    """
+    runs = _SHOWN.get({}).setdefault((failure.frames, without_numbers(failure.message)), {})
+    if not runs:
+        sys.stderr.write(failure.frames)
+        print_warning(f"{path.name}: {failure.message}")
+        print_repetition(path.name, overrides, pool)
+    runs[path] = failure.message
+    if failure.whole:
+        with contextlib.suppress(FedsimError, OSError):  # the disk may have caused the error
+            _keep_traceback(path, failure.whole)
+
+
+def _keep_traceback(path: Path, text: str) -> None:
+    """Write the log of a run that has failed on another node, or before it had a directory."""
+    if not (path / "config.yaml").exists():  # without this file, the next start replaces the directory
+        with contextlib.closing(RunDirectory.create(path, overwrite=True)):
+            write(path / "run.log", [text.encode(errors="replace")])

@@ -1,0 +1,62 @@
+"""Spares the checks of a member that differs from a checked one only in its seed."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.checks import check_int, parse_scalar
+from fedsim.core.errors import FedsimError
+from fedsim.runs import is_complete, load
+from fedsim.runs.provenance.identity import config_sha256, differences, loads_other_data
+from fedsim.runs.storage.recompute import predecessor
+from fedsim.sweeps.members import Action
+
+__all__: list[str] = []
+
+
+def without_seed(values: Mapping[str, Any], choices: Mapping[str, str]) -> str:
+    """Return a key that is equal for members that differ only in their seeds."""
+    return repr([{**values, "seed": None}, choices])
+
+
+class OtherSeeds:
+    """The results of the checks of one sweep.
+
+    Args:
+        can_start: the settings that have passed all checks before, by :func:`without_seed`.
+    """
+
+    def __init__(self, can_start: Iterable[str] = ()) -> None:
+        self._can_start = set(can_start)
+        self._complete: dict[str, Mapping[str, Any]] = {}
+        """The manifest of a complete run with the present code and data, by the same key."""
+
+    def add(self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path, action: Action) -> None:
+        """Record that the member in ``path`` was checked without a warning."""
+        if action in (Action.START, Action.REPLACE):
+            self._can_start.add(without_seed(values, choices))
+        elif action is Action.SKIP:
+            self._complete[without_seed(values, choices)] = load(path).manifest
+
+    def action_for(self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path) -> Action | None:
+        """Return the action for the member in ``path``; None if it needs checks of its own.
+
+        Raises:
+            ConfigError: if its seed is wrong.
+        """
+        key = without_seed(values, choices)
+        if key in self._can_start and not os.path.lexists(path) and not predecessor(path):
+            check_int("seed", parse_scalar(values["seed"]))
+            return Action.START
+        if key not in self._complete or not is_complete(path):
+            return None
+        try:
+            run, checked = load(path), self._complete[key]
+            is_alike = not (differences(run.manifest, checked) or loads_other_data(run.manifest, checked))
+            has_settings = run.manifest["config_sha256"] == config_sha256(run.config) == config_sha256(values)
+        except (FedsimError, KeyError):  # the checks report a damaged run
+            return None
+        return Action.SKIP if is_alike and has_settings else None

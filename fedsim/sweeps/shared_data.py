@@ -1,0 +1,112 @@
+"""Lets the runs of one command load and hash equal data once.
+
+The first process that needs a data set saves it in a temporary folder. The others map this file into their memory, copy
+on write: they share its pages, and a run that changes its examples changes only its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.core.errors import warn_once
+from fedsim.core.introspection import is_fedsim
+from fedsim.core.process import usable_memory
+from fedsim.core.process.settings import process_settings
+from fedsim.core.repeats import run_warnings
+from fedsim.data.dataset import Dataset
+from fedsim.data.images import Cifar10, IdxImages
+from fedsim.data.reading import Reading, applied_readings
+from fedsim.data.tables.folders import matches
+
+__all__: list[str] = []
+
+DATA_FOLDER: ContextVar[Path | None] = ContextVar("data_folder", default=None)
+"""The temporary folder of the present command; None if it shares no data."""
+
+LARGEST_SHARE = 0.25
+"""The share of the free disk space that the folder may take; also of the memory, in which it may lie."""
+
+
+@contextlib.contextmanager
+def sharing_data() -> Iterator[None]:
+    """Context of a command whose runs share their data."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # each run then loads its own
+            folder = tempfile.TemporaryDirectory(prefix="fedsim-data-", ignore_cleanup_errors=True)
+            stack.callback(DATA_FOLDER.reset, DATA_FOLDER.set(Path(stack.enter_context(folder))))
+        yield
+
+
+def with_shared_data(assembly: Assembly) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the problem of a run gets the shared data.
+
+    A user's source gets none, because it may read any file, or the seed. Nor does a user's problem, whose hash depends
+    on which of its attributes are the same object.
+    """
+    folder = DATA_FOLDER.get()
+    if folder is None or not all(is_fedsim(assembly.config[each]["_target_"]) for each in ("problem", "data")):
+        return contextlib.nullcontext()
+    return _SharedReading(folder, getattr(assembly.problem, "data", None), assembly.config["data"]).applied()
+
+
+class _SharedReading(Reading):
+    """Reads one source, which was built from ``settings``, through a folder."""
+
+    def __init__(self, folder: Path, source: Any, settings: Any) -> None:
+        self._folder, self._source, self._settings = folder, source, settings
+
+    def load_and_hash(
+        self, load: Callable[..., tuple[Dataset, str]], source: Any, targets: str = "classes", encoding: Any = None
+    ) -> tuple[Dataset, str]:
+        is_todays = all(type(each) in (Reading, _SharedReading) for each in applied_readings())
+        if source is not self._source or encoding is not None or not is_todays or getattr(source, "lazy", False):
+            return load(source, targets, encoding)
+        key = repr([self._settings, targets, process_settings(), _file_states(source)])
+        path = self._folder / hashlib.sha256(key.encode()).hexdigest()
+        if path.exists():
+            data, sha256, warned = torch.load(path, mmap=True, weights_only=False)  # only this user can write here
+            for text in warned:
+                warn_once(text)
+            return data, sha256
+        with run_warnings() as warned:
+            data, sha256 = load(source, targets, encoding)
+        with contextlib.suppress(OSError, RuntimeError):  # torch raises the second for a full disk
+            if not data.is_lazy and self._has_room(data):
+                draft = path.with_suffix(f".{os.getpid()}")
+                torch.save((data, sha256, list(warned)), draft)
+                draft.replace(path)
+        return data, sha256
+
+    def _has_room(self, data: Dataset) -> bool:
+        size = data.train_x.nbytes + data.test_x.nbytes + sum(each.stat().st_size for each in self._folder.iterdir())
+        return size <= LARGEST_SHARE * min(shutil.disk_usage(self._folder).free, usable_memory())
+
+
+def _file_states(source: Any) -> list[tuple[str, int, int, int]]:
+    """Return path, size and times of change of all files that a source may read, except those of packages."""
+    places = [place for name in ("path", "images") if (place := getattr(source, name, None))]
+    waiting = [str(each) for place in places for each in matches(place)]
+    if isinstance(source, (IdxImages, Cifar10)):  # their folder may have those of other data sets
+        waiting = [str(each) for each in Path(source.path).glob("*") if each.is_file()]
+    states, visited = [], set()
+    while waiting:
+        path = waiting.pop()
+        with contextlib.suppress(OSError):  # the source reports a file that it needs
+            if not os.path.isdir(path):
+                status = os.stat(path)
+                states.append((path, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+            elif (folder := os.path.realpath(path)) not in visited:  # links may form a loop
+                visited.add(folder)
+                waiting += [os.path.join(path, name) for name in os.listdir(path)]
+    return sorted(states)
