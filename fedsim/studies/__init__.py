@@ -1,6 +1,6 @@
 """Studies: ``fedsim compare`` tunes several methods, and compares them on new seeds with one budget.
 
-A study is two sweeps and a report. ``file`` reads the study, ``trust`` rejects code that it names, ``plan`` turns it
+A study is some sweeps and a report. ``file`` reads the study, ``trust`` rejects code that it names, ``plan`` turns it
 into checked runs, and ``launch`` or ``cluster`` runs them. ``stages`` calls ``tuning``, which has a ``search`` for each
 method, and makes the final runs; ``stage_runs`` keeps the runs of each stage. ``result`` writes the files, and
 ``command`` calls all of these. ``sweeping`` runs a plain sweep from Python.

@@ -91,7 +91,8 @@ class Stages:
         ]
         seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
         notes = [
-            f"{label}: {values_text(chosen[label])}, chosen by {each.criterion} with {seeds}"
+            f"{label}: {values_text(chosen[label])}, chosen by {each.criterion} with {seeds}, "
+            f"among {len(each.candidates)} trials"
             for label, each in choices.items()
             if label in chosen
         ]
