@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import MOST_ITERATIONS, check_bool, check_int, check_number
+from fedsim.core.device_copies import moved
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.optimizers import Optimizer
 from fedsim.optimizers.base import Memory
@@ -100,7 +101,7 @@ class FedRep(LocalSGD):
 
 def _column(values: NDArray[Any], ctx: Context) -> Tensor:
     """Return one value for each client as a tensor ``[n, 1]`` on the device of the training."""
-    return torch.from_numpy(values).to(ctx.lr.device).unsqueeze(1)
+    return moved(torch.from_numpy(values), ctx.lr.device).unsqueeze(1)
 
 
 def _personal_sgd(rule: LocalSGD, prox: float) -> LocalSGD:
