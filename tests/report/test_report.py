@@ -291,8 +291,8 @@ def test_labels_are_short_sorted_and_unique(tmp_path: Path) -> None:
     write_run(tmp_path / "own", partition={"alpha": 0.1}, strategy={"_target_": "mine.FedAvg"})
     labels = list(groups_of(tmp_path))
     assert labels == [
+        "fedavg (own: mine), partition.alpha=0.1",
         "fedavg, partition.alpha=0.1",
-        "fedavg, partition.alpha=0.1 #2",
         "fedbuff, buffer_size=2, partition.alpha=0.1",
         "fedbuff, buffer_size=2, partition.alpha=0.5",
         "fedbuff, buffer_size=2, partition.alpha=10",
