@@ -207,7 +207,8 @@ class Supervised(LabelledProblem):
         scale_targets: whether the model learns standardised numbers. Metrics and predictions keep the unit of the
             data; the loss is that of the standardised numbers.
         micro_batch: gradient accumulation: at most this many examples of a batch are computed at once, which saves
-            memory. A step still has the gradient of the whole batch. None computes whole batches.
+            memory. A step still has the gradient of the whole batch. None computes whole batches. On a GPU, it also
+            limits the stored gradients of DP-SGD, and the batches of the server's examples.
         intervals: for ``discrete_hazard``, the ends of the intervals of time, such as ``[365, 730, 1825]``, or the
             number of intervals with about equal numbers of events in the training set. Default: 10.
         server_examples: examples that belong to the server, for strategies such as FedDF: a share of the training

@@ -282,7 +282,7 @@ class GroupTrainer(Trainer):
         if len(tasks) == 1 and self._needs_second_row(info):
             rows = tasks * 2
             batches = self._make_batches(rows)
-        context = None
+        context = payload = None
         try:
             context = self._make_context(rows, batches)
             with self._seeded(info, tasks), collecting(context.step_losses if self._has_losses else None):
