@@ -16,7 +16,7 @@ RATE_AFTER_DRAW = "rate_after_draw"
 """The clients' learning rate, with which the server computes, has changed between a round's draw and its start."""
 
 GPU_ROUNDING = "gpu_rounding"
-"""A GPU has used vmap for stacks, large pieces for DP-SGD or the strict mode, or has computed the server's passes."""
+"""A GPU has run fused backward passes in stacks, large pieces of DP-SGD, the strict mode or the server's passes."""
 
 NOT_DETERMINISTIC = "not_deterministic"
 """A GPU has run an operation without a deterministic implementation."""

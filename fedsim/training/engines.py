@@ -357,6 +357,10 @@ class Vmapped(Engine):
 
     name = "vmap"
     exact = False
+    _builds_graph = False
+    """Whether the backward pass builds a graph. Torch then has other formulas for layers such as GroupNorm and SiLU."""
+    has_new_rounding = False
+    """Whether :meth:`can_stack` has found other bits than with that graph, which releases up to 0.7.0 always built."""
 
     def __init__(
         self, problem: StackableModule, device: torch.device | str, examples: DeviceExamples | None = None
@@ -378,20 +382,34 @@ class Vmapped(Engine):
         rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
         scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)
         short = Batch(rows[:, :2], scale[:, :2])
-        exact = copy.copy(self)  # autocast would hide small effects in its rounding errors
-        exact.precision = "float32"
-        alone, padded = x.new_empty(x.shape), x.new_empty(x.shape)
+        with_graph = self._trial_gradient(x, short, self.precision, builds_graph=True)
+        if with_graph is None:
+            return False
+        without = self._trial_gradient(x, short, self.precision, builds_graph=False)
+        if without is None:  # vmap cannot run a fused backward pass, such as GroupNorm's with mixed dtypes
+            self._builds_graph = True
+        else:
+            self.has_new_rounding = not without.equal(with_graph)
+        del with_graph, without  # each is as large as the model
+        # Autocast would hide small effects in its rounding errors.
+        alone = self._trial_gradient(x, short, "float32", self._builds_graph)
+        padded = self._trial_gradient(x, Batch(rows, scale), "float32", self._builds_graph)
+        if alone is None or padded is None:
+            return False
+        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
+
+    def _trial_gradient(self, x: Tensor, batch: Batch, precision: str, builds_graph: bool) -> Tensor | None:
+        """Return the gradient with other settings; None if it cannot be computed."""
+        other, gradient = copy.copy(self), x.new_empty(x.shape)
+        other.precision, other._builds_graph = precision, builds_graph
         try:
             with reproducible(x.device):
-                if self.precision != exact.precision:
-                    self.gradient(x, short, alone)
-                exact.gradient(x, short, alone)
-                exact.gradient(x, Batch(rows, scale), padded)
+                other.gradient(x, batch, gradient)
         except Exception as error:  # user code may raise anything
             if is_gpu_full(error):
                 raise
-            return False
-        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
+            return None
+        return gradient
 
     def _trial_parameters(self) -> Tensor:
         """Return the module's parameters ``[d]`` with noise in place of zeros, which hide the layers before them."""
@@ -430,7 +448,7 @@ class Vmapped(Engine):
         # Autograd outside of vmap needs a fifth fewer operations than this, but twice the memory. It also hides
         # `requires_grad` from the module, whose hooks on activations would silently be skipped.
         loss, backward, *_ = vjp(lambda x: self._loss(x, *batch), x)
-        (gradient,) = backward(torch.ones_like(loss), retain_graph=False, create_graph=False)
+        (gradient,) = backward(torch.ones_like(loss), retain_graph=False, create_graph=self._builds_graph)
         return gradient, loss
 
     def _loss(self, x: Tensor, inputs: Tensor, targets: Tensor, scale: Tensor) -> Tensor:

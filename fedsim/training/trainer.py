@@ -120,7 +120,7 @@ class GroupTrainer(Trainer):
         self.problem, self.randomness = problem, randomness
         self.device = torch.device(device)
         self._determinism = Determinism(self.device, flags)
-        if any(isinstance(engine, Vmapped) for engine in engines):
+        if any(isinstance(engine, Vmapped) and engine.has_new_rounding for engine in engines):
             self._determinism.cases.add(GPU_ROUNDING)
         vector_bytes = problem.layout.size * problem.layout.dtype.itemsize
         keep_freed_vectors(vector_bytes)

@@ -109,7 +109,7 @@ def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
         torch.use_deterministic_algorithms(False)
 
 
-@pytest.mark.parametrize("kind", ["stacks", "server", "private", "fused", "unchanged", "cpu"])
+@pytest.mark.parametrize("kind", ["stacks", "unchanged stacks", "server", "private", "fused", "unchanged", "cpu"])
 def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(kind: str, tmp_path, caplog) -> None:
     def run(**more: object) -> fedsim.Run:
         settings = {
@@ -118,12 +118,13 @@ def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(ki
             "fused": {"pool": FUSED},
         }
         settings["cpu"] = settings["server"] | {"pool": {"device": "cpu"}}
-        model = network(nn.GELU()) if kind in ("stacks", "cpu") else network()
+        layers = {"stacks": [nn.SiLU()], "unchanged stacks": [nn.GELU()], "cpu": [nn.SiLU()]}
+        model = network(*layers.get(kind, []))
         return simulate(model, out=tmp_path / "run", **settings.get(kind, {}), **more)
 
     with patch("fedsim.runs.provenance.identity.__version__", "0.7.0"), pytest.raises(Interrupted):
         run(observer=interrupt)
-    resumed, expected = run(resume=True, allow_changes=True), int(kind not in ("unchanged", "cpu"))
+    resumed, expected = run(resume=True, allow_changes=True), int(kind not in ("unchanged", "unchanged stacks", "cpu"))
     assert caplog.text.count("GPU runs rounded otherwise") == expected
     assert sum("GPU runs rounded otherwise" in line for line in make_report([resumed]).warnings) == expected
     assert is_marked(resumed) == (kind == "fused")

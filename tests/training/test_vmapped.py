@@ -210,6 +210,11 @@ def test_rounding_in_bfloat16_neither_hides_nor_mimics_an_effect_of_padding() ->
         assert Vmapped(network, "cpu").can_stack() == expected
 
 
+def test_a_module_is_stacked_even_if_vmap_cannot_run_its_fused_backward_pass() -> None:
+    network = prepared(Normalised(), (3, 6, 6), 3, precision="bfloat16").stackable_module()
+    assert Vmapped(network, "cpu").can_stack()
+
+
 # ---- devices -----------------------------------------------------------------------------------------
 
 
