@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedsim.core.errors import FedsimError, error_text, user_traceback
-from fedsim.core.files import write
+from fedsim.core.files import read_text
 from fedsim.core.repeats import without_numbers
-from fedsim.runs import print_warning
+from fedsim.runs import is_complete, print_warning
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps.repeating import print_repetition
 
@@ -70,12 +70,18 @@ def report_failure(path: Path, failure: Failure, overrides: Sequence[str], pool:
         print_repetition(path.name, overrides, pool)
     runs[path] = failure.message
     if failure.whole:
-        with contextlib.suppress(FedsimError, OSError):  # the disk may have caused the error
+        with contextlib.suppress(FedsimError, OSError, ValueError):  # the disk may have caused the error
             _keep_traceback(path, failure.whole)
 
 
 def _keep_traceback(path: Path, text: str) -> None:
-    """Write the log of a run that has failed on another node, or before it had a directory."""
+    """Add a traceback to the log of a run that has failed on another node, or before it had opened its log."""
+    log = path / "run.log"
     if not (path / "config.yaml").exists():  # without this file, the next start replaces the directory
-        with contextlib.closing(RunDirectory.create(path, overwrite=True)):
-            write(path / "run.log", [text.encode(errors="replace")])
+        directory = RunDirectory.create(path, overwrite=True)
+    elif is_complete(path) or text.strip().splitlines()[-1] in read_text(log):
+        return
+    else:
+        directory = RunDirectory.reopen(path)
+    with contextlib.closing(directory), log.open("a", encoding="utf-8", errors="replace") as file:
+        file.write(text)
