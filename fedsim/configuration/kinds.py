@@ -70,8 +70,9 @@ class Kind:
         self._values = resolved(config)
         self.choices = choice_names(config.hydra)
         self.pickled = pickle.dumps(config)
-        self._unresolved: Any = OmegaConf.to_container(config)
-        hydra = self._unresolved.pop("hydra")
+        unresolved: Any = OmegaConf.to_container(config)
+        hydra = unresolved.pop("hydra")
+        self._unresolved = unresolved
         self.subdir = str(hydra["sweep"]["subdir"])
         text = str(self._unresolved)
         self._referred = re.findall(r"\$\{(\w[\w.]*)\}", text)

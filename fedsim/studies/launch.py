@@ -123,7 +123,7 @@ def without_main_script() -> Iterator[None]:
 
 def folders_of(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Path]:
     """Return the folder of each run by its name. A run that exists keeps its folder, whose name may be another one."""
-    if all(is_complete(folder / each.name) for each in runs):  # a name has the hash of the settings
+    if not folder.exists() or all(is_complete(folder / each.name) for each in runs):  # a name has a hash of the key
         return {each.name: folder / each.name for each in runs}
     names = existing_names(folder, [each.config for each in runs])
     return {each.name: folder / names.get(member_key(each.config, each.choices), each.name) for each in runs}

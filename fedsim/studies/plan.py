@@ -144,7 +144,9 @@ class Plan:
     def _add(self, method: Method, point: Mapping[str, Any]) -> None:
         """Fit and check a run. Only the loaded data show whether the inherited settings ``OF_IMAGES`` fit them."""
         rejected: set[str] = set()
-        fitted = self._fit(method, point, rejected)
+        first = self._fitted.get((method.name, repr(method.points[0])))
+        # Fitting builds all parts once more. If the first combination has used all settings, the others usually do.
+        fitted = self._fit(method, point, rejected, keep_all=first is not None and not first.dropped)
         while True:
             self._fitted[method.name, repr(point)] = before = fitted
             try:
@@ -178,7 +180,9 @@ class Plan:
         kept = self._fitted[method.name, repr(point)].kept
         return shared_key not in method.own_keys and shared_key in map(key_of, kept)
 
-    def _fit(self, method: Method, point: Mapping[str, Any], rejected: Collection[str]) -> Fitted:
+    def _fit(
+        self, method: Method, point: Mapping[str, Any], rejected: Collection[str], keep_all: bool = False
+    ) -> Fitted:
         """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
         study = self._studies[method.case]
         own = {**(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
@@ -204,6 +208,8 @@ class Plan:
         overrides = overrides_of(settings)
         if method.epochs and "experiment" in settings:
             overrides += without_federation(settings, self.composer)
+        if keep_all:
+            return Fitted(overrides, {}, None)
         return fit(overrides, self.composer, may_drop={key_of(key) for key in shared}.__contains__)
 
     def _check_shared(self) -> None:

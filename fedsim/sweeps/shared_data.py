@@ -72,7 +72,8 @@ class _SharedReading(Reading):
         is_todays = all(type(each) in (Reading, _SharedReading) for each in applied_readings())
         if source is not self._source or encoding is not None or not is_todays or getattr(source, "lazy", False):
             return load(source, targets, encoding)
-        key = repr([self._settings, targets, process_settings(), _file_states(source)])
+        files = _file_states(source)
+        key = repr([self._settings, targets, process_settings(), files])
         path = self._folder / hashlib.sha256(key.encode()).hexdigest()
         if path.exists():
             data, sha256, warned = torch.load(path, mmap=True, weights_only=False)  # only this user can write here
@@ -81,15 +82,19 @@ class _SharedReading(Reading):
             return data, sha256
         with run_warnings() as warned:
             data, sha256 = load(source, targets, encoding)
+        if data.is_lazy:  # texts, which take about as much as their files
+            size = sum(each[1] for each in files)
+        else:
+            size = data.train_x.nbytes + data.test_x.nbytes
         with contextlib.suppress(OSError, RuntimeError):  # torch raises the second for a full disk
-            if not data.is_lazy and self._has_room(data):
+            if self._has_room(size):
                 draft = path.with_suffix(f".{os.getpid()}")
                 torch.save((data, sha256, list(warned)), draft)
                 draft.replace(path)
         return data, sha256
 
-    def _has_room(self, data: Dataset) -> bool:
-        size = data.train_x.nbytes + data.test_x.nbytes + sum(each.stat().st_size for each in self._folder.iterdir())
+    def _has_room(self, size: int) -> bool:
+        size += sum(each.stat().st_size for each in self._folder.iterdir())
         return size <= LARGEST_SHARE * min(shutil.disk_usage(self._folder).free, usable_memory())
 
 
