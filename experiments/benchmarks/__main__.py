@@ -19,6 +19,7 @@ from pathlib import Path
 
 from experiments.benchmarks import (
     any_class,
+    around_runs,
     channels_last,
     clipped_steps,
     full_size,
@@ -52,6 +53,7 @@ PARTS = (
     "link",
     "million",
     "start",
+    "study",
     "machine",
     *any_class.ROWS,
     *channels_last.ROWS,
@@ -65,7 +67,7 @@ PARTS = (
 
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
-    "clipped", "full_size",
+    "clipped", "full_size", "study",
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
@@ -347,6 +349,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_million(report, effort, folder)
     if "start" in parts:
         measure_start(report, effort, folder)
+    if "study" in parts:
+        around_runs.measure_study(report, folder / "study")
     if "machine" in parts:
         measure_whole_machine(report, effort.repeats, folder)
     if names := [name for name in any_class.ROWS if name in parts]:

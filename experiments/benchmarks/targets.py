@@ -90,6 +90,9 @@ TARGETS = (
     Target("reserve", "CIFAR-10 study, the reserve on disk", 1.0, "GB", maximum=True),
     Target("distilgpt2 memory", "distilgpt2 with LoRA, growth of the peak", 500.0, "MB", maximum=True),
     Target("distilgpt2 file", "distilgpt2 with LoRA, size of the model file", 1.01, "x adapter", maximum=True),
+    Target("study", "a study of 40 short runs, processor time", 1.4, "x script", maximum=True),
+    Target("study start", "the same study, until its first run begins", 0.36, "x script", maximum=True),
+    Target("study again", "the same study, repeated when it is finished", 0.42, "x script", maximum=True),
     Target("image folder", "lazy folders, memory for 20,000 images against 2,000", 1.2, "x", maximum=True),
 )
 
