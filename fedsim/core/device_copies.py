@@ -9,6 +9,7 @@ for all its earlier work. So labels, and the indices that select them, have a **
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,7 +25,7 @@ class _Copies:
     """Maps tensors to their copies, until the tensor is freed or one of the two is changed in place."""
 
     def __init__(self) -> None:
-        self._entries = WeakIdKeyDictionary()
+        self._entries: Any = WeakIdKeyDictionary()
 
     def add(self, tensor: Tensor, copy: Tensor) -> None:
         if copy is not tensor and not tensor.is_inference() and not copy.is_inference():  # these have no version
