@@ -121,7 +121,7 @@ def unreached_line(study: Study, key: str, value: Any, methods: Sequence[Method]
     """
     _, file, typed = study.layers
     is_typed = key in typed and not is_of_scenario
-    labels = {}
+    labels: dict[str, None] = {}
     for method in methods:
         of_base, of_file = study.method_layers.get(method.label, ({}, {}))
         is_inherited = key in of_base and key not in of_file and key not in method.grid

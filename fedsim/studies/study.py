@@ -127,7 +127,7 @@ class Study:
     prune: bool = False
 
     @property
-    def search_options(self) -> dict[str, int]:
+    def search_options(self) -> dict[str, Any]:
         """``extend`` and ``prune`` as in a file, without those that are off."""
         return {key: value for key, value in (("extend", self.extend), ("prune", self.prune)) if value}
 
