@@ -87,9 +87,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
             value = changes.pop(key)
             content[name] = value if value is None or isinstance(value, list) else [value]
     limits = {key: value for key in LIMITS if (value := changes.pop(key, None)) is not None}
-    methods = [_method(label, each) for label, each in _mapping("methods", content.get("methods")).items()]
-    if not methods:
-        raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
+    methods = _methods(content.get("methods"))
     seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
     metric, better = content.get("metric"), content.get("better")
     scenarios = {
@@ -289,6 +287,13 @@ def _title(value: Any) -> str:
 def _targets(value: Any) -> list[float]:
     levels = value if isinstance(value, list) else [] if value is None else [value]
     return [check_number("target", each) for each in levels]
+
+
+def _methods(value: Any) -> list[Method]:
+    methods = [_method(label, each) for label, each in _mapping("methods", value).items()]
+    if not methods:
+        raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
+    return methods
 
 
 def _method(label: str, value: Any) -> Method:
