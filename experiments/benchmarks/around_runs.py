@@ -39,7 +39,7 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def measure_once(folder: Path, arguments: list[str]) -> dict[str, float]:
-    """Run Python, and return the CPU seconds of all its processes, and the wall seconds until a study's first run."""
+    """Run Python, and return the seconds of all its processes, and the wall seconds until a study's first run."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # the fork server outlives the command
     began, first = time.monotonic(), 0.0
     process = subprocess.Popen([sys.executable, *arguments], cwd=folder, stdout=sys.stderr)
@@ -52,7 +52,7 @@ def measure_once(folder: Path, arguments: list[str]) -> dict[str, float]:
         while True:
             os.wait()
     times = os.times()
-    return {"cpu": times.children_user + times.children_system, "first": first}
+    return {"cpu": times.children_user + times.children_system, "wall": time.monotonic() - began, "first": first}
 
 
 def measure_study(report: Report, folder: Path) -> None:
@@ -71,8 +71,9 @@ def measure_study(report: Report, folder: Path) -> None:
         f"## A study of {4 * SEEDS} short runs, measured once",
         markdown(["", "seconds"], [[name, f"{seconds:.1f}"] for name, seconds in rows.items()]),
     )
-    for key, seconds in {"study": study["cpu"], "study start": study["first"], "study again": again["cpu"]}.items():
-        report.results[key] = seconds / script["cpu"]
+    report.results["study"] = study["cpu"] / script["cpu"]
+    report.results["study start"] = study["first"] / script["wall"]
+    report.results["study again"] = again["cpu"] / script["cpu"]
 
 
 if __name__ == "__main__":
