@@ -13,6 +13,7 @@ from fedsim.core.log import read_part
 from fedsim.core.repeats import PREFIX, keep_for_run
 from fedsim.core.shell import override
 from fedsim.legacy.migrations import FormatError, format_of, upgrade
+from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.results import Run, read_mapping
 
 Warn = Callable[[str], None]
@@ -26,9 +27,6 @@ IDENTITY_FILE = "checkpoint/identity.json"
 
 DEPLOYMENT_FILE = "checkpoint/deployment.json"
 """How a deployment was started. Only deployments with this file can be resumed."""
-
-PAUSED, PRUNED = "paused", "pruned"
-"""Empty files in the folder ``checkpoint``: a study has paused the run; and it has decided that the run ends there."""
 
 
 def print_warning(line: str) -> None:
@@ -76,11 +74,6 @@ def is_complete(path: Path) -> bool:
         return "model_sha256" in read_mapping(path / "manifest.json")
     except FedsimError:
         return False
-
-
-def pause_status(path: Path | None) -> str | None:
-    """Return ``PRUNED`` or ``PAUSED`` for the directory of a run that a study has halted; None for others."""
-    return next((name for name in (PRUNED, PAUSED) if path and (path / "checkpoint" / name).exists()), None)
 
 
 def load_unfinished(path: Path) -> Run:

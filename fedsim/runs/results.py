@@ -22,6 +22,7 @@ from fedsim.runs.choice_names import chosen_name
 from fedsim.runs.guarantee import Guarantee, guarantee_of
 from fedsim.runs.meanings import has_private_layers, is_evaluated_at_sites, may_train_on_test_set, metric_title
 from fedsim.runs.parts import EXECUTION_KEYS
+from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.settings import (
     find_setting,
     flat_settings,
@@ -323,7 +324,7 @@ class Run:
     def describe(self) -> str:
         """Return one line with the reason why the run ended, its time, updates and bytes, and one metric."""
         summary, manifest = self.summary, self.manifest
-        ending = _ending(summary) if self.finished else "unfinished at"
+        ending = _ending(summary) if self.finished else f"{pause_status(self.path) or 'unfinished'} at"
         parts = [
             f"{ending} {format_seconds(summary['time'])} of {self.clock} time",
             f"{summary['updates']} updates",

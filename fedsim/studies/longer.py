@@ -12,7 +12,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, load_all, print_warning
-from fedsim.runs.loading import pause_status
+from fedsim.runs.pause_marks import pause_status
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.checks import MemberChecks
 from fedsim.sweeps.members import Action, next_action

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
-from fedsim.runs.loading import PRUNED, Warn
-from fedsim.runs.storage.directory import mark_pause
+from fedsim.runs.loading import Warn
+from fedsim.runs.pause_marks import PRUNED, mark_pause
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.launch import complete_runs, folders_of
 from fedsim.studies.outdated import has_other_fedsim, outdated_runs
@@ -49,8 +48,8 @@ class StageRuns:
     def until(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         """Make runs until a pause, and return by name those that have reached it, as they were then."""
         distinct = self._prepared(runs)
-        reached = self._at(pause, runs)
-        if missing := [each for each in distinct if each.name not in reached or each.config["overwrite"]]:
+        reached = self._at(pause, [each for each in runs if not each.config["overwrite"]])
+        if missing := [each for each in distinct if each.name not in reached]:
             self._launch(missing, self.folder, self._columns, pause=pause)
             reached = self._at(pause, runs)
         return self._noted(distinct, reached)
@@ -97,9 +96,12 @@ class StageRuns:
     def _at(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         reached = {}
         for name, path in folders_of(runs, self.folder).items():
-            with contextlib.suppress(FedsimError):  # there is no run yet, or the launcher reports its damage
+            try:
                 if (run := pause.cut(load(path))) is not None:
                     reached[name] = run
+            except FedsimError:
+                if is_complete(path):  # otherwise there is no run yet, or the launcher reports its damage
+                    raise
         return reached
 
     def _noted(self, launched: Sequence[PlannedRun], results: dict[str, Run]) -> dict[str, Run]:

@@ -28,9 +28,10 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
 from fedsim.runs import load
-from fedsim.runs.loading import IDENTITY_FILE, pause_status
+from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
 from fedsim.runs.parts import named_code, objects_of
+from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data

@@ -16,8 +16,9 @@ from fedsim.core.files import MAXIMUM_TEXT, open_plain, read_yaml, write
 from fedsim.core.outputs import is_output
 from fedsim.legacy.settings import todays_key
 from fedsim.runs import find_setting, is_complete, load, print_warning
-from fedsim.runs.loading import MARKER, pause_status
+from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import EXECUTION_KEYS
+from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.provenance.identity import (
     config_sha256,
 )

@@ -32,8 +32,9 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.limits import has_final_state
-from fedsim.runs.loading import MARKER, pause_status
+from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import objects_of
+from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.changes import setting_changes
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
@@ -192,9 +193,9 @@ def _action_for(
         if changed:
             warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")
         return Action.SKIP
+    if changed and pause_status(path):  # a pause must change no result, also on another kind of machine
+        return Action.REPLACE
     if changed and not allow_changes:
-        if pause_status(path):  # the next part of a study may run on another kind of machine
-            return Action.REPLACE
         raise ConfigError(
             f"{path}: code or versions have changed since it was started ({changed}); to continue it nevertheless, add "
             f"--allow-changes; to start it again, delete it{redo}"

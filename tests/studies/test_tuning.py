@@ -121,6 +121,7 @@ def test_a_grid_grows_by_validation_data_until_its_best_values_are_inside():
     assert result.chosen["M"] == {"strategy.a": 16, "strategy.b": 2}
     assert not result.failed
     assert not [line for line in result.report.warnings if "edge" in line]
+    assert sum("pruned at" in run.describe() for run in fedsim.load("out/tuning")) == 2
     WRITE(result)
     table = Path("out/tuning.md").read_text()
     assert (table.count("added"), table.count("stopped")) == (3, 2)
@@ -147,6 +148,7 @@ def test_a_grid_that_diverges_everywhere_grows_downwards():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_next_best_go_on_if_all_others_fail():
     content = study({"prune": True, "metric": "error"}, {"strategy": "scripted", "+strategy.fails": [8, 16]})
     content["methods"]["M"]["grid"] = {"strategy.a": [1, 2, 4, 8, 16]}
@@ -160,6 +162,16 @@ def test_runs_that_cannot_be_saved_are_not_pruned():
     result = scripted({"prune": True}, {"a": [8, 16, 32]}, unsaved=True)
     assert [len(each.runs) for each in result.choices["M"].candidates] == [1, 1, 1]
     assert any("M: is not pruned, because its runs cannot be saved" in line for line in result.report.warnings)
+
+
+@pytest.mark.slow
+def test_a_paused_run_never_mixes_two_versions_of_the_code():
+    content = study({"metric": "error"}, {"strategy": "scripted", "grid": {"strategy.a": [1, 8, 16]}})
+    fedsim.compare(content, HERE, "tuning.prune=true", out="out")
+    Path("scripted_method.py").write_text(METHOD.replace("- 4)", "- 10)"))
+    del sys.modules["scripted_method"]
+    result = fedsim.compare(content, HERE, out="out", allow_changes=True)
+    assert set(result.choices["M"].candidates[0].runs[0].metrics.val_error) == {10}
 
 
 IMAGES = {"problem": "classification", "data": "digits", "model.hidden": 8}

@@ -13,6 +13,7 @@ from fedsim.runs.choice_names import class_text, included_strategies
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.own_partitions import BY_SEED
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, ComparedSettings, short_name
+from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
 from fedsim.runs.settings import flat_settings, is_from_python, record_of
@@ -64,7 +65,7 @@ def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[Compare
             name, texts = given, [*filter(None, [name]), *texts] if of_name[given] > 1 else []
         label = one_line(", ".join([name, *texts] if name else texts) or "all runs")
         if not run.finished:
-            label += f", seed {run.seed} (unfinished)"
+            label += f", seed {run.seed} ({pause_status(run.path) or 'unfinished'})"
         counts[label] += 1  # for example if two classes have the same name
         while counts[label] > 1:
             label = f"{label} #{counts[label]}"

@@ -30,7 +30,7 @@ from fedsim.core.files import (
 from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.outputs import is_output
 from fedsim.pool.job import warn_if_temporary
-from fedsim.runs.loading import MARKER, PAUSED, PRUNED
+from fedsim.runs.loading import MARKER
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -242,16 +242,6 @@ class RunDirectory:
             file.unlink()
         with contextlib.suppress(OSError):  # the user may have put a file there
             (self.path / "checkpoint").rmdir()
-
-
-def mark_pause(path: Path, status: str | None) -> None:
-    """Set the :func:`~fedsim.runs.loading.pause_status` of an unfinished run."""
-    for name in (PRUNED, PAUSED):
-        file = path / "checkpoint" / name
-        if name != status:
-            file.unlink(missing_ok=True)
-        elif not file.exists():
-            write(file, [])
 
 
 def check_free(path: Path, overwrite: bool) -> None:
