@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -54,6 +54,8 @@ class ExamplesAtServer(ServerExamples):
         self._on_device: dict[int, FlatModule] = {}
         assistance = evaluator_of(self._problems[0]).assistance
         self.device, self._flags, self._on_gpu = assistance.device or self.device, assistance.flags, on_gpu
+        layers = (layer for each in self._problems for layer in gradients_of(each).flat.module.modules())
+        self._is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in layers)
         self.backward_flags = ExitStack()
         """Holds the flags of a GPU during a backward pass. The run closes it, in case such a pass has failed."""
 
@@ -63,7 +65,12 @@ class ExamplesAtServer(ServerExamples):
 
     @override
     def outputs(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
-        return self._computed(x, lambda x: torch.cat([each.outputs for _, each in self._passes(x, rows, architecture)]))
+        def compute(x: Tensor) -> Tensor:
+            # A loss keeps the batches of a CPU, because a weighted mean is not the mean over its parts.
+            largest = None if x.is_cpu else self._problems[architecture].micro_batch
+            return torch.cat([forward.outputs for _, forward in self._passes(x, rows, architecture, largest)])
+
+        return self._computed(x, compute)
 
     @override
     def loss(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
@@ -79,9 +86,15 @@ class ExamplesAtServer(ServerExamples):
                 total, x.grad = total + x.grad, None  # type: ignore[operator]
         return total.to(home)
 
-    def _reproducible(self, has_gradient: bool) -> AbstractContextManager[None]:
-        # Gradients of fused attention need the strict mode, and a strategy's backward pass cannot be repeated.
-        return self._flags._replace(fused_attention=not has_gradient).applied(self.device)
+    @contextmanager
+    def _reproducible(self, has_gradient: bool) -> Iterator[None]:
+        with ExitStack() as stack:
+            # Gradients of fused attention need the strict mode, and a strategy's backward pass cannot be repeated.
+            stack.enter_context(self._flags._replace(fused_attention=not has_gradient).applied(self.device))
+            if has_gradient and self._is_recurrent:  # cuDNN's RNNs have no backward pass in evaluation mode
+                stack.callback(setattr, torch.backends.cudnn, "enabled", torch.backends.cudnn.enabled)
+                torch.backends.cudnn.enabled = False
+            yield
 
     def _computed(self, x: Tensor, compute: Callable[[Tensor], Tensor]) -> Tensor:
         """Return ``compute(x)`` on the device of ``x``, computed on that of the server."""
@@ -106,7 +119,9 @@ class ExamplesAtServer(ServerExamples):
         for batch, forward in self._passes(x, rows, architecture):
             yield batch.loss_of(forward) * (len(batch) / count)
 
-    def _passes(self, x: Tensor, rows: Rows | None, architecture: int) -> Iterator[tuple[Batch, Forward]]:
+    def _passes(
+        self, x: Tensor, rows: Rows | None, architecture: int, largest_batch: int | None = None
+    ) -> Iterator[tuple[Batch, Forward]]:
         """Yield the batches of some rows, each with the forward pass of the model ``x``."""
         problem = self._problems[architecture]
         flat, chosen = gradients_of(problem).flat, torch.arange(len(self)) if rows is None else torch.as_tensor(rows)
@@ -125,11 +140,13 @@ class ExamplesAtServer(ServerExamples):
                 module = self._on_device[architecture].module.eval()
             is_plain = has_only_known_layers(module) and not has_gradient_hooks(module)
             self._models[architecture] = partial(_swapping if is_plain else _holding, module)
-        batching = evaluator_of(problem).batching
         if self.device.type != "cpu":
-            flat, batching = self._on_device[architecture], batching.at_most(problem.micro_batch or batching.size)
+            flat = self._on_device[architecture]
             self._on_gpu()
-        for pair in self._examples.batches_of(chosen.long(), batching):
+        batching = evaluator_of(problem).batching
+        if largest_batch is not None:
+            batching = batching.at_most(largest_batch)
+        for pair in self._examples.batches_of(chosen.long().cpu(), batching):
             # BatchNorm has no gradient for its statistics. The module gets copies, which it may change in place.
             tensors = {
                 name: (each.detach() if name in flat.changed_buffers else each).clone()

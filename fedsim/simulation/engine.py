@@ -343,6 +343,7 @@ class Simulation(AccountedRun):
         if not replies and not self.strategy.publishes_noise_alone:
             return
         self._check_model(vector)
+        vector = vector.cpu()  # the strategy may have computed it with the server's examples, on a GPU
         self._checks.before_publishing(self, vector)
         model = self.current  # empty models are all the same
         if self.layout.size:

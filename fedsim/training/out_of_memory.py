@@ -26,4 +26,6 @@ def remedy_on_gpu(problem: Problem, client: int, batch_size: int | None) -> str:
     is_divisible = details_of(problem).joint_loss() is None and not details_of(problem).has_own_gradients()
     if isinstance(problem, Supervised) and is_divisible:
         key, size = "problem.micro_batch", min(size, problem.micro_batch or size)
-    return f"try {key}={size // 2}" if size > 1 else SMALLER_MODEL
+    has_statistics = problem.sharing is not None and len(problem.sharing.initial) > problem.sharing.parameter_count
+    smallest = 2 if has_statistics else 1  # BatchNorm needs two examples
+    return f"try {key}={max(smallest, size // 2)}" if size > smallest else SMALLER_MODEL

@@ -69,6 +69,7 @@ STACKED: dict[str, Callable[[], fedsim.Problem]] = {
     "GroupNorm": lambda: problem_of(cnn()),
     "private head": lambda: problem_of(cnn(outputs=3).append(nn.Linear(3, 3)), private="head", client_test=0.2),
     "weighted examples": lambda: problem_of(cnn(), loss="weighted_cross_entropy", class_weights=WEIGHTS),
+    "balanced classes": lambda: problem_of(cnn(), class_weights="balanced"),
     "several labels": lambda: problem_of(cnn(), y=TOKENS[:, :3] > 0, targets="multilabel"),
     "numbers": lambda: problem_of(cnn(outputs=1), y=NUMBERS, targets="numbers"),
     "hazard": lambda: problem_of(cnn(outputs=2), y=SURVIVAL, targets="survival", loss="discrete_hazard", intervals=2),

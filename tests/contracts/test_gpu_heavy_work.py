@@ -57,6 +57,35 @@ def test_the_server_computes_on_the_device_with_its_flags(kind: str) -> None:
     assert set(SEEN) == {(DEVICE, True, False)}
 
 
+class OnHardRows(FedAvg):
+    def aggregate(self, fed, replies):
+        examples = fed.server_examples
+        x = super().aggregate(fed, replies).to(examples.device)
+        return x - examples.gradient(x, examples.outputs(x)[:, 0].topk(9).indices)
+
+
+@pytest.mark.parametrize("loss", [{"class_weights": [1, 2, 9]}, {"loss": nn.CrossEntropyLoss(torch.arange(1.0, 4))}])
+def test_micro_batches_do_not_change_a_weighted_loss_of_the_server(loss) -> None:
+    settings = {**AT_SERVER, **loss, "micro_batch": 2}
+    expected = simulate(network(), OnHardRows(rule()), settings, CPU)
+    with second_device():
+        torch.testing.assert_close(simulate(network(), OnHardRows(rule()), settings).model, expected.model)
+
+
+class Recurrent(nn.GRU):
+    def forward(self, x):
+        if x.device == DEVICE and x.requires_grad:
+            SEEN.append((self.training, torch.backends.cudnn.enabled))
+        return super().forward(x[None])[0][0]
+
+
+def test_cudnn_gets_no_backward_pass_of_an_rnn_in_evaluation_mode() -> None:
+    SEEN.clear()
+    with second_device():
+        simulate(network(Recurrent(6, 6)), FedDF(rule(), steps=1), AT_SERVER)
+    assert set(SEEN) == {(True, True), (False, False)}
+
+
 def waits(model: nn.Module, strategy: Any, **more: Any) -> int:
     with second_device(), Traffic() as traffic:
         simulate(model, strategy, **more)

@@ -148,7 +148,7 @@ def test_an_evaluation_takes_smaller_batches(caplog) -> None:
 
 def test_the_servers_passes_get_smaller_micro_batches() -> None:
     model, problem = network(Hungry(12, False)), {"server_examples": 0.2}
-    with pytest.raises(fedsim.SimulationError, match=r"server's examples; lower problem.micro_batch"):
+    with pytest.raises(fedsim.SimulationError, match=r"server's examples; set a small problem.micro_batch"):
         simulate(model, FedDF(rule(), steps=1), problem)
     simulate(model, FedDF(rule(), steps=1), problem | {"micro_batch": 12})
 

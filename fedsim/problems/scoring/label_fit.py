@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.core.device_copies import moved
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
@@ -153,9 +154,13 @@ def _weighted(loss: MeasureFunction, weights: tuple[float, ...], outputs: Tensor
     # with one class.
     if targets.ndim > 1:  # a position without a tag has the loss 0
         losses: Tensor = loss(outputs.flatten(0, -2), targets.flatten()).view_as(targets)
-        return (losses * losses.new_tensor(weights)[targets.clamp_min(0)]).sum(1) / label_counts(targets).clamp_min(1)
+        return (losses * _like(losses, weights)[targets.clamp_min(0)]).sum(1) / label_counts(targets).clamp_min(1)
     losses = loss(outputs, targets)
-    return losses * losses.new_tensor(weights).gather(0, targets)
+    return losses * _like(losses, weights).gather(0, targets)
+
+
+def _like(losses: Tensor, weights: tuple[float, ...]) -> Tensor:
+    return moved(torch.tensor(weights, dtype=losses.dtype), losses.device)  # `new_tensor` would wait for a GPU
 
 
 @step

@@ -45,7 +45,9 @@ def watching_gpu(sim: Simulation) -> Iterator[None]:
             stack.enter_context(on_alert(partial(sim.note_case, NOT_DETERMINISTIC)))
         if isinstance(examples := sim.examples_at_server, ExamplesAtServer):
             # Backward passes and optimizers run in the strategy's code, so only the whole run contains them.
-            remedy = "lower problem.micro_batch, and the rows of each gradient (FedDF: strategy.server_batch_size)"
+            remedy = (
+                "set a small problem.micro_batch, and give each gradient fewer rows (FedDF: strategy.server_batch_size)"
+            )
             stack.enter_context(needing_memory(examples.device, "the passes over the server's examples", remedy))
             stack.enter_context(examples.backward_flags)
         yield
