@@ -11,7 +11,6 @@ import yaml
 
 from fedsim.configuration.choices import PARTS, default_name
 from fedsim.configuration.compose import Composer
-from fedsim.configuration.included_studies import included_studies
 from fedsim.configuration.inheritance import ChosenParts, Layer, experiment_layers, left_out, merged
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
@@ -115,24 +114,26 @@ def replaced_parts(study: Study, changes: Mapping[str, Any]) -> list[str]:
 
 
 def unreached_line(study: Study, key: str, value: Any, methods: Sequence[Method], is_of_scenario: bool) -> str | None:
-    """Return a warning if methods keep their own value of a shared setting, and it stands elsewhere; otherwise None.
-
-    That is in the base for a setting of the file, and anywhere for one of the command line.
-    """
+    """Return a warning if methods keep an included study's value in place of the user's shared one; otherwise None."""
     _, file, typed = study.layers
-    is_typed = key in typed and not is_of_scenario
+    if study.is_included:
+        is_users = key in typed and not is_of_scenario
+    else:
+        is_users = key in typed or key in file or is_of_scenario
     labels: dict[str, None] = {}
     for method in methods:
         of_base, of_file = study.method_layers.get(method.label, ({}, {}))
         is_inherited = key in of_base and key not in of_file and key not in method.grid
         differs = key in method.grid or method.settings.get(key, value) != value
-        if differs and (is_typed or (is_inherited and (is_of_scenario or key in file))):
+        if is_users and differs and (study.is_included or is_inherited):
             labels[method.label] = None
     if not labels:
         return None
     example = yaml.safe_dump({next(iter(labels)): {key: value}}, default_flow_style=True, allow_unicode=True)
     where = "your study file"
-    if not study.method_layers and study.name in included_studies():
+    if study.is_included and study.name == "sites":  # it cannot be a base
+        where = "the study's chosen.yaml"
+    elif study.is_included:
         where = f"a study file with `base: {study.name}`"
     return (
         f"{key}={value_text(value)}: does not reach {', '.join(labels)}, because a method's own value takes "

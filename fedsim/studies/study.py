@@ -125,6 +125,8 @@ class Study:
     extend: int = 0
     """How many values the tuning may add to each key of a grid."""
     prune: bool = False
+    is_included: bool = field(default=False, compare=False, repr=False)
+    """Whether the file is one of fedsim's."""
 
     @property
     def search_options(self) -> dict[str, Any]:
