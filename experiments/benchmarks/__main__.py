@@ -350,7 +350,7 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
     if "start" in parts:
         measure_start(report, effort, folder)
     if "study" in parts:
-        around_runs.measure_study(report, folder / "study")
+        around_runs.measure_study(report, effort.repeats, folder / "study")
     if "machine" in parts:
         measure_whole_machine(report, effort.repeats, folder)
     if names := [name for name in any_class.ROWS if name in parts]:

@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 
 from experiments.benchmarks.processes import in_new_process
 from experiments.benchmarks.tables import Report, markdown
@@ -35,6 +36,13 @@ for kind in fedavg.FedAvg, fedbuff.FedBuff, scaffold_m.ScaffoldMomentum, fedadmm
         fedsim.simulate(method, problem, stop=fedsim.Stop(rounds=5), clients=20, seed=seed, out=out, progress=False)
 """
 
+ROWS = {
+    "script": "a script with `fedsim.simulate`, CPU",
+    "study": "`fedsim compare --jobs 1`, with its report, CPU",
+    "study start": "until its first run begins, wall",
+    "study again": "the finished study again, CPU",
+}
+
 PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -52,28 +60,25 @@ def measure_once(folder: Path, arguments: list[str]) -> dict[str, float]:
         while True:
             os.wait()
     times = os.times()
-    return {"cpu": times.children_user + times.children_system, "wall": time.monotonic() - began, "first": first}
+    return {"cpu": times.children_user + times.children_system, "first": first}
 
 
-def measure_study(report: Report, folder: Path) -> None:
-    """Measure the study, its repetition and the script in a new folder, and add them to the report."""
-    folder.mkdir()
+def _one_turn(folder: Path) -> dict[str, float]:
+    """Return the seconds of the study, its repetition and the script, in a new folder."""
+    folder.mkdir(parents=True)
     (folder / "study.yaml").write_text(json.dumps(STUDY))
     command = "-m", "fedsim", "compare", "study.yaml", "--jobs", "1"
     study, again, script = (in_new_process(__name__, folder, *each) for each in (command, command, ("-c", SCRIPT)))
-    rows = {
-        "a script with `fedsim.simulate`, CPU": script["cpu"],
-        "`fedsim compare --jobs 1`, with its report, CPU": study["cpu"],
-        "until its first run begins, wall": study["first"],
-        "the finished study again, CPU": again["cpu"],
-    }
-    report.add(
-        f"## A study of {4 * SEEDS} short runs, measured once",
-        markdown(["", "seconds"], [[name, f"{seconds:.1f}"] for name, seconds in rows.items()]),
-    )
-    report.results["study"] = study["cpu"] / script["cpu"]
-    report.results["study start"] = study["first"] / script["wall"]
-    report.results["study again"] = again["cpu"] / script["cpu"]
+    return {"script": script["cpu"], "study": study["cpu"], "study start": study["first"], "study again": again["cpu"]}
+
+
+def measure_study(report: Report, repeats: int, folder: Path) -> None:
+    """Measure the study and the script in turns, and add the medians to the report."""
+    turns = [_one_turn(folder / str(number)) for number in range(repeats)]
+    rows = [[text, f"{median(each[key] for each in turns):.1f}"] for key, text in ROWS.items()]
+    report.add(f"## A study of {4 * SEEDS} short runs", markdown(["", "seconds"], rows))
+    for key in ("study", "study start", "study again"):
+        report.results[key] = median(each[key] / each["script"] for each in turns)
 
 
 if __name__ == "__main__":

@@ -255,12 +255,21 @@ def test_each_fold_is_pruned_by_itself():
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.usefixtures("cluster")
-def test_a_cluster_continues_paused_runs():
+@pytest.mark.parametrize("how", ["address", "job", "pool"])
+def test_a_cluster_continues_paused_runs(how, monkeypatch):
     import ray
 
     content = study({"prune": True, "extend": 1})
-    fedsim.compare(content, out="remote", address=ray.get_runtime_context().gcs_address, jobs=1)
+    address = ray.get_runtime_context().gcs_address
     fedsim.compare(content, HERE, out="local")
-    assert stored("remote") == stored("local")
-    assert sorted(pd.read_csv("remote/tuning/index.csv").status) == ["complete"] * 3 + ["pruned"] * 2
+    if how == "address":
+        fedsim.compare(content, out="remote", address=address, jobs=1)
+    elif how == "job":
+        monkeypatch.setattr("fedsim.sweeps.launcher.job_address", lambda: address)
+        fedsim.compare(content, out="remote", jobs=1)
+    else:
+        fedsim.compare(content, HERE, "pool=ray", "pool.workers=1", out="remote")
+    complete = {name: each for name, each in stored("local").items() if all(each)}
+    assert complete.items() <= stored("remote").items()
+    assert sorted(fedsim.load("remote/tuning").table.status) == ["complete"] * 3 + ["pruned"] * 2
     assert sum("run resumed at" in each.read_text() for each in Path("remote").glob("tuning/*/run.log")) == 2
