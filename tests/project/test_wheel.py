@@ -8,19 +8,13 @@ import shlex
 import shutil
 import subprocess
 import sys
-import sysconfig
-import tomllib
 import zipfile
-from collections.abc import Iterable
-from importlib import metadata
 from pathlib import Path
 
 import pytest
 import yaml
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 from support import ROOT, manual
-from support.quiet import check_quiet
+from support.environments import IMPORT_ALL, PROJECT, call, create, link, required
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheel")]
 
@@ -34,63 +28,6 @@ class Halfway(Asynchronous):
     def on_reply(self, fed, reply):
         fed.publish(fed.model + 0.5 * reply["delta"], used=[reply])
 """
-
-IMPORT_ALL = """
-import importlib.util, pkgutil, sys
-import fedsim
-
-assert fedsim.__file__.startswith(sys.prefix)
-assert not any(importlib.util.find_spec(name) for name in ("pytest", "sklearn", "optuna", "tensorboard"))
-for name in fedsim.__all__:
-    getattr(fedsim, name)
-for module in pkgutil.walk_packages(fedsim.__path__, "fedsim."):
-    if not module.name.endswith("__main__"):
-        importlib.import_module(module.name)
-sys.exit(fedsim.cli.main.main(["doctor"]))
-"""
-
-
-def required(requirements: Iterable[str]) -> list[metadata.Distribution]:
-    """Return the installed distributions that pip would install for some requirements."""
-    waiting, seen = [(text, "") for text in requirements], set()
-    while waiting:
-        text, extra = waiting.pop()
-        wanted = Requirement(text)
-        if wanted.marker is None or wanted.marker.evaluate({"extra": extra}):
-            new = {(canonicalize_name(wanted.name), each) for each in ("", *wanted.extras)} - seen
-            seen |= new
-            waiting += [(text, each) for name, each in new for text in metadata.requires(name) or ()]
-    return [metadata.distribution(name) for name, extra in seen if not extra]
-
-
-def link(distribution: metadata.Distribution, target: Path) -> None:
-    """Make the files of an installed distribution appear in another folder of packages."""
-    source = Path(str(distribution.locate_file("")))
-    files = [line.partition(",")[0].split("/") for line in (distribution.read_text("RECORD") or "").splitlines()]
-    linked: set[str] = {"..", "__pycache__"}  # scripts, and a folder that distributions share
-    for parts in files:
-        for depth in range(1, len(parts) + 1):
-            name = "/".join(parts[:depth])
-            if name in linked:
-                break
-            # A package is linked as a whole. A namespace, such as google, also has parts of other distributions.
-            if depth == len(parts) or (source / name / "__init__.py").exists():
-                linked.add(name)
-                if not (target / name).exists():
-                    (target / name).parent.mkdir(parents=True, exist_ok=True)
-                    (target / name).symlink_to(source / name)
-                break
-
-
-def call(*command: str | Path, cwd: Path, **variables: str) -> str:
-    # A hook of git sets variables that would lead to the checkout.
-    ours = ("PYTHONPATH", "VIRTUAL_ENV", "GIT_")
-    environment = {key: value for key, value in os.environ.items() if not key.startswith(ours)} | variables
-    done = subprocess.run([*map(str, command)], cwd=cwd, capture_output=True, text=True, env=environment, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    if command[1] == "compare":
-        check_quiet(str(command[2]), done.stderr, short=True)
-    return done.stdout
 
 
 @pytest.fixture(scope="module")
@@ -117,11 +54,9 @@ def wheel(source: Path) -> Path:
 
 def install(package: str | Path, environment: Path, *tools: str, **variables: str) -> Path:
     """Install a package into a new environment with its dependencies and ``tools``; return its programs' folder."""
-    call(sys.executable, "-m", "venv", "--without-pip", environment, cwd=environment.parent)
-    # What the project declares, and nothing else, comes from this environment: installing it again would take minutes.
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    for each in required([*declared, *tools]):
-        link(each, Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)})))
+    packages = create(environment)
+    for each in required([*PROJECT["dependencies"], *tools]):
+        link(each, packages)
     pip = [sys.executable, "-m", "pip", "--python", environment / "bin/python"]
     call(*pip, "install", "--no-index", "--no-build-isolation", package, cwd=environment.parent, **variables)
     return environment / "bin"
@@ -171,7 +106,8 @@ def test_wheel_holds_one_package_and_no_tests(wheel: Path) -> None:
 
 def test_wheel_runs_the_comparison_and_a_strategy_of_ones_own(wheel: Path, tmp_path: Path, folder: Path) -> None:
     programs = install(wheel, tmp_path / "environment")
-    assert "identical results for any group size: yes" in call(programs / "python", "-c", IMPORT_ALL, cwd=folder)
+    program = "import fedsim, sys; assert fedsim.__file__.startswith(sys.prefix)" + IMPORT_ALL
+    assert "identical results for any group size: yes" in call(programs / "python", "-c", program, cwd=folder)
     check_the_comparison(programs, folder)
     (folder / "halfway.py").write_text(STRATEGY)
     (folder / "halfway.yaml").write_text("# Mine\n_target_: halfway.Halfway\n")
