@@ -295,6 +295,7 @@
   setting: 18c (FedAsync) as the authors' code runs
   published: 2.34
   measure: time
+  explanation: Here, too, all seeds reach 90 %, and the ratio of 18c is halved. Their times differ by a factor of four.
 19a:
   study: 19-steps-16
   method: FedBuff
