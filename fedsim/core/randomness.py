@@ -59,9 +59,9 @@ def _mix(word: int) -> int:
 
 def _mix_array(words: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return :func:`_mix` of each word."""
-    words = (words ^ (words >> np.uint64(30))) * np.uint64(_M1)
-    words = (words ^ (words >> np.uint64(27))) * np.uint64(_M2)
-    return words ^ (words >> np.uint64(31))
+    words = (words ^ (words >> 30)) * _M1
+    words = (words ^ (words >> 27)) * _M2
+    return words ^ (words >> 31)
 
 
 class Draw:
@@ -81,7 +81,7 @@ class Draw:
         """Return uniform 64-bit words."""
         shape = (size,) if isinstance(size, int) else tuple(size)
         keys = np.asarray(self.key, dtype=np.uint64)
-        count = int(np.prod(shape, dtype=np.int64))
+        count = int(math.prod(shape))
         steps = np.arange(1, count + 1, dtype=np.uint64) * np.uint64(_GOLDEN)
         # keys[..., None] is an array even for a single key. NumPy would warn about the (intended) overflow of a scalar.
         return _mix_array(keys[..., None] + steps).reshape(keys.shape + shape)
@@ -241,7 +241,7 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
         if GENERATOR.get() is not None:
             yield
             return
-        before = np.random.get_state(), random.getstate()
+        before = _numpy_state(), random.getstate()
         np.random.seed(seed % 2**32)
         random.seed(seed)
         try:
@@ -249,6 +249,14 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
         finally:
             np.random.set_state(before[0])
             random.setstate(before[1])
+
+
+def _numpy_state() -> Any:
+    """Return the state of NumPy's global generator, in the form that it restores fastest."""
+    state: Any = np.random.get_state(legacy=False)
+    if state["bit_generator"] == "MT19937":  # NumPy reads its 624 words one by one, four times as fast from a list
+        state["state"]["key"] = state["state"]["key"].tolist()
+    return state
 
 
 def has_drawn(seed: int, device: torch.device) -> bool:

@@ -14,7 +14,7 @@ import functools
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
-from types import FunctionType, MethodType
+from types import FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 
 from fedsim.core.introspection import attributes_of, is_fedsim, is_users
@@ -148,7 +148,8 @@ def sections(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
         yield key, value
     if isinstance(value, (Mapping, list, tuple)):
         for name, each in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from sections(each, f"{key}.{name}" if key else str(name))
+            if not isinstance(each, (str, int, float, NoneType)):  # as most are; the check for a Mapping is slow
+                yield from sections(each, f"{key}.{name}" if key else str(name))
 
 
 def named_code(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

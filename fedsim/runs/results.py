@@ -290,9 +290,10 @@ class Run:
 
     def has_metric(self, name: str) -> bool:
         """Return whether ``history`` has a numeric column ``name`` with at least one value."""
-        if name not in self.history.columns or self.history[name].dtype.kind not in "iuf":
+        if name not in self.history.columns:
             return False
-        return bool(self.history[name].notna().any())
+        values = self.history[name].array  # a report asks thousands of times, and each new Series is slow
+        return values.dtype.kind in "iuf" and not np.all(values.isna())
 
     @property
     def evaluated(self) -> bool:

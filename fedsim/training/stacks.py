@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -58,11 +59,13 @@ def finite_rows(stacks: Mapping[str, Tensor], count: int) -> list[bool | None]:
 
     The sum of a row is finite only if all its numbers are. It may also overflow, so an infinite sum proves nothing.
     """
-    is_finite = torch.ones(count, dtype=torch.bool)
+    is_finite: list[bool | None] = [True] * count
     for stack in stacks.values():
         if stack.is_floating_point() and stack.numel():
-            is_finite &= torch.isfinite(stack.detach().reshape(count, -1).sum(1)).cpu()
-    return [True if each else None for each in is_finite.tolist()]
+            for row, total in enumerate(stack.detach().reshape(count, -1).sum(1).tolist()):
+                if not math.isfinite(total):
+                    is_finite[row] = None
+    return is_finite
 
 
 def on_device(tensors: Any, device: torch.device | str) -> Any:

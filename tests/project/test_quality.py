@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import tomllib
+from functools import cache
 from pathlib import Path
 
 from support import ROOT
@@ -29,14 +30,24 @@ def statements(node: ast.AST) -> list[ast.AST]:
     return [each for child in inner for each in (child, *statements(child))]
 
 
-def imports(path: Path) -> list[str]:
-    found = []
+@cache
+def outline(path: Path) -> tuple[list[str], dict[str, int]]:
+    """The imports of a file, and the lines of each of its functions. Parsing all files takes seconds."""
+    found, lengths = [], {}
     for node in statements(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             found.append(node.module or "")
-    return found
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            body = node.body[1:] if ast.get_docstring(node) else node.body
+            if body:
+                lengths[f"{path.name}:{node.lineno}:{node.name}"] = body[-1].end_lineno - body[0].lineno + 1
+    return found, lengths
+
+
+def imports(path: Path) -> list[str]:
+    return outline(path)[0]
 
 
 def test_fedsim_never_imports_strategies() -> None:
@@ -80,14 +91,7 @@ def test_no_test_imports_another() -> None:
 
 
 def test_no_function_is_too_long() -> None:
-    long = {}
-    for path in PYTHON:
-        for node in statements(ast.parse(path.read_text())):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                body = node.body[1:] if ast.get_docstring(node) else node.body
-                lines = body[-1].end_lineno - body[0].lineno + 1 if body else 0
-                if lines > 60:
-                    long[f"{path.name}:{node.name}"] = lines
+    long = {name: lines for path in PYTHON for name, lines in outline(path)[1].items() if lines > 60}
     assert long == {}
 
 

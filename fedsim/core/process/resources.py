@@ -43,10 +43,9 @@ def _groups(controller: str) -> Iterator[Path]:
         if controllers and controller not in controllers.split(","):
             continue
         top = GROUPS / controller if controllers else GROUPS  # version 1 has a tree for each controller
-        group = top / path.lstrip("/")
+        group = Path(path.lstrip("/"))
         for folder in (group, *group.parents):
-            if folder.is_relative_to(top):
-                yield folder
+            yield top / folder
 
 
 def _group_quota(group: Path) -> float:

@@ -96,15 +96,16 @@ def identify(
     if module is not None and (of_model := huggingface_packages(module)):
         packages |= {*of_model, "tokenizers"}
     frozen = None if module is None else frozen_sha256(module)
+    ours = _fedsim_code()
     return {
         "format": FORMAT,
         "fedsim": __version__,
         "python": platform.python_version(),
         "versions": {name: _installed(name) for name in (*VERSIONS, *sorted(packages))},
         **{name: arithmetic()[name] for name in PROCESSOR},
-        "code_sha256": _sha256_of(code),
+        "code_sha256": _code_sha256(*code.items()),
         "code": code,
-        "own_code": {name: each for name, each in code.items() if name not in _fedsim_code()},
+        "own_code": {name: each for name, each in code.items() if name not in ours},
         "config_sha256": config_sha256(config),
         "data_path": data_path(config),
         **file_entries(config, parts),
@@ -185,6 +186,11 @@ def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dic
         return dict(identity)
     code = _fedsim_code() | {name: identity["code"].get(name, before) for name, before in files.items()}
     return {**identity, "code": code, "code_sha256": _sha256_of(code)}
+
+
+@lru_cache(maxsize=8)  # the runs of a study have the same hundreds of files
+def _code_sha256(*files: tuple[str, str]) -> str:
+    return _sha256_of(dict(files))
 
 
 def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
