@@ -63,7 +63,7 @@ def unknown_key(override: str, names: Collection[str], choice_by_group: Mapping[
         choice_by_group: the name of the choice in each group.
     """
     key, _, value = override.partition("=")
-    name = key.rpartition(".")[2]
+    section, _, name = key.rpartition(".")
     if name in GROUPS:
         return f"{override}: unknown key, did you mean {name}={value}?"
     group = key.partition(".")[0]
@@ -75,11 +75,15 @@ def unknown_key(override: str, names: Collection[str], choice_by_group: Mapping[
             text += f"; or did you mean {' or '.join(meant)}?"
         return text
     meant = meant or [f"{each} (needs {_any_of(part, found)})" for (part, each), found in elsewhere.items()][:3]
+    similar = similar_name(name, names)
     if meant:
+        # A typo may happen to be a key of another group.
+        if section in GROUPS and similar and f"{section}.{similar}" not in meant:
+            meant.append(f"{section}.{similar}")
         return f"{override}: unknown key, did you mean {' or '.join(meant)}?"
     hint = suggest(name, names)
     lists = f"fedsim list {group}" if group in GROUPS else "fedsim run --help"
-    many = similar_name(name, names) is None and len(names) > MAXIMUM_LISTED
+    many = similar is None and len(names) > MAXIMUM_LISTED
     return f"{override}: unknown key, {f'`{lists}` lists all' if many else hint}"
 
 

@@ -53,6 +53,7 @@ def client_timeline(
     stage in which the task was lost. The last stage of an unfinished task is drawn until the end of the run.
     Peers have a narrow bar while a message that they have sent is on its way. An edge server has a row above its
     clients, which shows the transfers between it and the server. A note says which clients and times are shown.
+    An offline client is drawn as idle.
 
     Args:
         runs: see :mod:`fedsim.plots`.

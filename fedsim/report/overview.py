@@ -126,7 +126,7 @@ def overview_legend(ranking: Ranking, table: TextTable) -> list[Wordings]:
     items.append(reached_legend([ranking]))
     if any(name.startswith("late ") for name in table.columns):
         items.append((f"Late: mean {LAST_FIFTH}.", "Late: last fifth of the run.", ""))
-    note = "Means are geometric." if signs and ranking.relative else ""
+    note = "Means with (a to b) are geometric." if " to " in cells and ranking.relative else ""
     return [*items, (note, "")]
 
 

@@ -133,11 +133,13 @@ class _Sentences:
         else:
             claim, rest = f"is behind {best} by a factor of {value}", ""
         doubt = ", which is not significant" if other in self.undecided and ranking.is_tested else ""
+        uncorrected = ""
         if doubt and not pair.estimate.bound and pair.estimate.low > ranking.relative:
             doubt += " after the correction for all pairs"
+            uncorrected = ", not corrected for all pairs"
         interval = ""
         if len(details) > 1 and not pair.estimate.bound:
-            interval = f" ({details[0]})"
+            interval = f" ({details[0]}{uncorrected})"
         return [f"{name} {claim}{rest}{doubt} ({'; '.join(details)})", f"{name} {claim}{interval}"]
 
     def outlook(self) -> str:

@@ -179,6 +179,9 @@ def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> 
     _check_distinct(where, map(str, value or {}))
     for key in value or {}:
         if allowed is not None and key not in allowed:
+            section, _, inner = str(key).partition(".")
+            if section in allowed:  # as on the command line
+                raise ConfigError(f"{where}: has the unknown key {key}; write {section}: {{{inner}: {value[key]}}}")
             raise ConfigError(f"{where}: has the unknown key {key}, {suggest(str(key), allowed)}")
     return {str(key): each for key, each in (value or {}).items()}
 

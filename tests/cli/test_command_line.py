@@ -104,6 +104,7 @@ MEANT = {
     "gossip=2 strategy=dfedavg": "did you mean strategy.gossip?",
     "prox=0.1 strategy=fedprox": "did you mean local.prox?",
     "strategy.lr=0.1": "did you mean local.lr?",
+    "strategy=fedbuff strategy.buffers=2": "did you mean problem.buffers or strategy.buffer_size?",
     "training.lr=0.1": "did you mean local.lr?",
     "+lr=0.1": "did you mean local.lr?",
     "num_rounds=3": "did you mean 'rounds'?",

@@ -22,6 +22,7 @@ from fedsim.report.formats import ranking_csv
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import print_verdict
 from fedsim.report.verdict import _rounded
+from fedsim.report.verdict import verdict as verdict_wordings
 from fedsim.runs import load
 
 SECONDS = np.arange(0.0, 101.0)
@@ -209,3 +210,12 @@ def test_a_full_table_keeps_each_row_in_one_line():
     rows = [["FedAvg, deadline", "not significant", *numbers], ["DFedSAM-MGS", "", *numbers]]
     print_verdict([], TextTable("", names, rows), file := io.StringIO())
     assert re.search("FedAvg, deadline +not significant .* 0.8023", file.getvalue())
+
+
+def test_the_short_verdict_says_why_an_interval_excludes_1_without_significance(runs):
+    times = {"A": [20, 20, 20], "B": [28, 33, 38], "C": [15, 50, 90]}
+    assert 0.05 / 3 < stats.ttest_rel(np.log(times["A"]), np.log(times["B"])).pvalue < 0.05
+    report = make_report({label: runs(each) for label, each in times.items()}, target=0.5, warn=lambda _: None)
+    whole, short, _ = verdict_wordings(report.comparison, report.rankings, "time")[1]
+    assert "not significant after the correction for all pairs" in whole
+    assert short.endswith(", not corrected for all pairs).")

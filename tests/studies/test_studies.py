@@ -197,6 +197,7 @@ def method(**settings: Any) -> dict[str, Any]:
     ("changes", "message"),
     [
         ({"method": {}}, "study: has the unknown key method, did you mean 'methods'"),
+        ({"tuning.extend": 1}, "write tuning: {extend: 1}"),
         ({"methods": None}, "methods: must be given"),
         ({"methods": ["fedavg"]}, "must be a mapping"),
         ({"budget": None}, "budget: must have one of time_limit, updates, bytes, joules, rounds"),
