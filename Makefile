@@ -21,7 +21,7 @@ CHECK_PYTHON = -c 'import platform, sys; version = tuple(sys.version_info[:2]); 
 	else "this Python is for Intel Macs, for which torch has no wheels" \
 	if (sys.platform, platform.machine()) == ("darwin", "x86_64") else 0)'
 
-.PHONY: help install setup run quick test slow slow-brief lint format docs board bench bench-short clean
+.PHONY: help install setup run quick test repeats slow slow-brief lint format docs board bench bench-short clean
 
 help:  ## show this text
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 14
@@ -61,15 +61,18 @@ run: install  ## nine methods with stragglers and non-IID data, ten seeds each; 
 	$(BIN)/fedsim compare experiments/methods/study.yaml out=$(RUNS) overwrite=true
 
 quick: setup  ## the tests of the simulator's core and invariants, in about a minute
-	$(PYTEST) --dist worksteal -m "not slow" $(QUICK)
+	$(PYTEST) --dist worksteal -m "not slow and not repeats" $(QUICK)
 
 test: setup  ## the default tests, with a sample of each large matrix
-	$(PYTEST) --dist worksteal -m "not slow"
+	$(PYTEST) --dist worksteal -m "not slow and not repeats"
+
+repeats: setup  ## further short tests, of code that `make test` already runs
+	$(PYTEST) --dist worksteal -m "repeats and not slow"
 
 slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the wheel in an empty environment
 	$(PYTEST) --dist loadgroup -m slow
 
-slow-brief: setup  ## one case of each slow test, without the long ones and the matrices that `make test` samples
+slow-brief: setup  ## one case of each slow test, without the long ones and the sampled matrices
 	$(PYTEST) --dist loadgroup --brief
 
 lint: setup  ## ruff on all code, mypy on the source, and import-linter

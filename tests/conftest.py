@@ -50,21 +50,21 @@ def needs_cluster(item: pytest.Item | None) -> bool:
     return "cluster" in getattr(item, "fixturenames", ())
 
 
-def _mark_all_but_samples(items: list[pytest.Item]) -> None:
-    """Of a test with the mark ``sample(n)``, mark all cases as slow but ``n`` that are spread evenly."""
+def _mark_all_but(items: list[pytest.Item], chosen: str, others: str) -> None:
+    """Of a test with the mark ``chosen(n)``, give the mark ``others`` to all cases but ``n`` that are spread evenly."""
     cases: dict[tuple[str, int], list[pytest.Item]] = {}
     for item in items:
-        if (mark := item.get_closest_marker("sample")) and not item.get_closest_marker("slow"):
+        if (mark := item.get_closest_marker(chosen)) and not item.get_closest_marker("slow"):
             cases.setdefault((item.nodeid.partition("[")[0], mark.args[0]), []).append(item)
     for (_, count), of_test in cases.items():
         kept = {(2 * number + 1) * len(of_test) // (2 * count) for number in range(count)}
         for position, item in enumerate(of_test):
             if position not in kept:
-                item.add_marker(pytest.mark.slow)
+                item.add_marker(others)
 
 
 def _brief(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return one case of each test, but none of a test that has a sample in ``make test`` or the mark ``long``."""
+    """Return one case of each test, but none of a test that has the mark ``sample`` or ``long``."""
     cases: dict[str, list[pytest.Item]] = {}
     for item in items:
         if item.get_closest_marker("long"):
@@ -98,10 +98,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
             if not item.get_closest_marker("xdist_group"):
                 item.add_marker(pytest.mark.xdist_group("ray"))
-    _mark_all_but_samples(items)
+    _mark_all_but(items, "sample", "slow")
+    _mark_all_but(items, "repeats_except", "repeats")
     for item in items:
-        if item.get_closest_marker("oracle") and item.get_closest_marker("slow"):
-            raise pytest.UsageError(f"{item.nodeid}: an oracle belongs in `make test`; remove `slow` or `sample`")
+        marks = {mark.name for mark in item.iter_markers()}
+        if "oracle" in marks and marks & {"slow", "repeats"}:
+            raise pytest.UsageError(f"{item.nodeid}: an oracle belongs in `make test`; remove the mark that moves it")
     if config.getoption("brief"):
         items[:] = _brief([item for item in items if item.get_closest_marker("slow")])
     items.sort(key=lambda item: (item.path.name not in FIRST, not needs_cluster(item)))

@@ -24,6 +24,7 @@ jobs:
           texlive-latex-recommended gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
       - run: make lint
       - run: make test
+      - run: make repeats
       - run: make run
       - run: make docs
       - run: make slow
