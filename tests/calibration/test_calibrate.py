@@ -53,6 +53,7 @@ def printed_command(capsys, *words: str) -> list[str]:
     return shlex.split(capsys.readouterr().out.splitlines()[-1])[1:]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("local", [fedsim.LocalSGD(), SAM(rho=0.1)])
 def test_the_devices_of_a_simulation_are_recovered(local) -> None:
     found = calibrate(simulated(FedCompass(local, min_steps=5, max_steps=90)))
@@ -63,6 +64,7 @@ def test_the_devices_of_a_simulation_are_recovered(local) -> None:
     np.testing.assert_allclose(again["replay_arrived"], again["arrived"], rtol=1e-6)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("strategy", "cohort"), [(FedAvg, 2), (FedBuff, 4)])
 def test_the_servers_link_is_recovered_and_bounds_the_clients_that_are_faster(strategy, cohort: int) -> None:
     found = calibrate(simulated(strategy(), cohort, server_out=10, server_in=5.5))
@@ -71,6 +73,7 @@ def test_the_servers_link_is_recovered_and_bounds_the_clients_that_are_faster(st
     assert any(note.startswith("down of client 1: limited no transfer") for note in found.notes)
 
 
+@pytest.mark.repeats
 def test_what_equal_rounds_cannot_tell_apart_is_said() -> None:
     found = calibrate(simulated(FedAvg(fedsim.LocalSGD(steps=10)), 4, server_out=10))
     assert found.server["down"] is None
@@ -83,6 +86,7 @@ def test_what_equal_rounds_cannot_tell_apart_is_said() -> None:
     np.testing.assert_allclose(again["replay_arrived"], again["arrived"], rtol=1e-6)
 
 
+@pytest.mark.repeats
 def test_jitter_is_recovered() -> None:
     found = calibrate(simulated(FedAvg(), 4, rounds=100, jitter=0.2))
     assert found.jitter == pytest.approx(0.2, abs=4 * 0.2 / np.sqrt(2 * 400))
@@ -115,6 +119,7 @@ def test_a_deployment_is_simulated_with_its_workload_and_times(tmp_path, capsys)
     ]  # fmt: skip
 
 
+@pytest.mark.repeats
 def test_a_strangers_code_does_not_reach_the_experiment(tmp_path, capsys) -> None:
     deployed(grid_of(tmp_path))
     config = yaml.safe_load(Path("out/config.yaml").read_text())

@@ -55,6 +55,7 @@ def test_nor_does_python_with_m(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.rglob("*.ran")] == []
 
 
+@pytest.mark.repeats
 def test_a_strategy_that_is_named_is_imported_from_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))

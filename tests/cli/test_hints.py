@@ -17,6 +17,7 @@ from fedsim.strategies.fedcompass import FedCompass
 SHORT = ["problem=quadratic", "strategy=afa_cs", "rounds=2", "eval_every=100"]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "clients", "limits", "keys"),

@@ -18,6 +18,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("words", "line"),
     [

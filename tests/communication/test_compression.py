@@ -83,6 +83,7 @@ def test_random_k_has_the_error_of_its_formula() -> None:
     torch.testing.assert_close(mean, X, rtol=0, atol=0.3)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("bits", [2, 4, 8])
 def test_qsgd_is_unbiased_and_within_its_bound(bits: int) -> None:
     x, bucket, levels = torch.from_numpy(Randomness(1)("x").normal(32)), 16, 2 ** (bits - 1) - 1
@@ -278,6 +279,7 @@ def test_a_gossip_step_keeps_the_mean_and_ends_in_agreement() -> None:
     assert float((x - x.mean(dim=0)).abs().max()) < 1e-6
 
 
+@pytest.mark.repeats
 def test_bytes_and_times_follow_the_size() -> None:
     network = fedsim.devices.network.ConstantNetwork(down=1, up=0.1, latency=0)
     events = {}
@@ -319,6 +321,7 @@ def test_peers_must_get_all_compressed_changes() -> None:
             simulate(strategy, TopK(0.1), system=system)
 
 
+@pytest.mark.repeats
 def test_clients_download_what_they_have_missed() -> None:
     """A client that comes back after m versions gets m messages, or the model if that is smaller."""
     codec = TopK(0.1, direction="down")
@@ -330,6 +333,7 @@ def test_clients_download_what_they_have_missed() -> None:
         known[task.client] = task.version
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_a_stopped_run_continues_to_the_same_bits(strategy: Callable[..., Any], tmp_path: Path) -> None:
     def run(**more: Any) -> fedsim.Run:
@@ -343,6 +347,7 @@ QUICK = {"dpsgd", "fedadmm", "fedavg", "fedbuff", "scaffold"}
 COMPRESSED = [name for name in NAMES if name not in ("sa_srrw", "single_merge")]  # these two reject compression
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in COMPRESSED]

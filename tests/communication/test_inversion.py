@@ -49,6 +49,7 @@ def test_private_layers_do_not_hide_the_picture(model: Any, private: str) -> Non
     assert attacked("cosine", problem=Classification(model=model, private=private, client_test=0.2)).psnr > 20
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     "defence",
     [
@@ -69,6 +70,7 @@ def test_listening_changes_no_bit() -> None:
     assert run(Inversion([0])).manifest["model_sha256"] == run(None).manifest["model_sha256"]
 
 
+@pytest.mark.repeats
 def test_the_gradient_is_that_of_the_steps() -> None:
     spies = [Inversion([0]), Inversion([0])]
     for spy, strategy in zip(spies, (FedAvg, AfaCd), strict=True):

@@ -133,6 +133,7 @@ def contents(value: Any) -> Any:
     return contents(vars(value)) if is_ours else None if callable(value) else repr(value)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("name", "first", "settings"), CALLS, ids=[each[0] for each in CALLS])
 def test_a_part_takes_the_containers_of_omegaconf(
     name: str, first: Any, settings: dict[str, Any], project: str

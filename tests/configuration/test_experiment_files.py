@@ -36,6 +36,7 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict, dict]:
     return compose_run(read_words(COMMAND), tmp_path_factory.mktemp("empty"))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "content",
@@ -65,6 +66,7 @@ def test_a_file_is_found_by_its_name_or_path(file: str, name: str, expected: tup
     assert composed(tmp_path, file, PLAIN.encode(), f"experiment={name}") == expected
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "words", [["strategy=fedadam", "server.beta1=0.5"], ["problem=regression"], ["strategy=fedamd"]]
@@ -85,6 +87,7 @@ def test_the_command_line_and_a_sweep_override_a_file(tmp_path: Path, monkeypatc
         assert name in config["strategy"]["_target_"]
 
 
+@pytest.mark.repeats
 def test_choices_of_other_groups_may_be_saved_likewise(tmp_path: Path) -> None:
     content = "_target_: fedsim.strategies.fedbuff.FedBuff\nbuffer_size: 7\n".encode("utf-8-sig")
     assert composed(tmp_path, "mine.yml", content, "strategy=mine")[0]["strategy"]["buffer_size"] == 7
@@ -117,6 +120,7 @@ def test_a_wrong_file_is_rejected(text: str, said: str, tmp_path: Path) -> None:
         Assembly(*composed(tmp_path, "mine.yaml", text.encode()))
 
 
+@pytest.mark.repeats
 def test_a_printed_override_sets_exactly_its_text() -> None:
     texts = ["runs/a", "my runs", "a,b", "it's (2)", 'say "x"\\', "${seed}", "$(rm)", "null", "1e3", " Käse", "[a]"]
     compose = Composer()

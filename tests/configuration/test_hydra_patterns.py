@@ -55,6 +55,7 @@ def values(command: str) -> dict:
     return compose_command(command.split(), "add -m")[0]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("form", "spelled_out"),
@@ -83,6 +84,7 @@ def test_a_wrong_base_is_named(name: str, message: str) -> None:
         values(f"strategy={name}")
 
 
+@pytest.mark.repeats
 def test_no_file_takes_the_place_of_one_of_fedsim_or_hydra() -> None:
     usual = values("strategy=fedasync clients=5 +debug=short")
     names = "config", "plugins", "hydra/config", "hydra/launcher/fedsim", "hydra/output/default", "clients/5"
@@ -96,6 +98,7 @@ def test_one_run_warns_of_a_grid(capsys: pytest.CaptureFixture[str]) -> None:
     assert "hydra.sweeper.params: has no effect in one run; for a sweep add -m" in capsys.readouterr().err
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("word", "launcher"), [("experiment=serial", "basic"), ("hydra/launcher=two", "fedsim")])
 def test_a_file_chooses_the_launcher(word: str, launcher: str) -> None:
     assert plugin_choice(compose([word], RunMode.MULTIRUN), "launcher") == launcher
@@ -111,6 +114,7 @@ def test_the_command_line_takes_precedence_over_the_grid_of_a_swept_file() -> No
     ]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "message"),

@@ -23,6 +23,7 @@ def with_hydra_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compose, "compose", inspect.unwrap(compose.compose))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(
@@ -57,6 +58,7 @@ def test_derived_settings_equal_those_composed_in_full(words: str, later: str) -
         derived.values["local"].clear()  # the next run has its own
 
 
+@pytest.mark.repeats
 def test_a_kind_is_composed_once_and_each_run_gets_its_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("empty.yaml").touch()
     monkeypatch.setattr(compose, "Kind", kind := Mock(wraps=compose.Kind))

@@ -47,6 +47,7 @@ def test_every_name_of_the_list_gives_the_users_file() -> None:
         assert choice_file(group, name, Path.cwd()) == path
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("group", "name"),
@@ -60,6 +61,7 @@ def test_the_users_file_is_composed(group: str, name: str) -> None:
     assert choices(group, Path.cwd())[name] == path
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "file"),

@@ -119,6 +119,7 @@ def test_python_has_the_same_defaults(make: Callable[[], Any], problem: str | No
     assert apply_own_defaults(make(), 100)[1] == 100
 
 
+@pytest.mark.repeats
 def test_a_run_by_name_has_the_same_bits_in_python(tmp_path: Path) -> None:
     python = fedsim.simulate(SAPO(), stop=fedsim.Stop(rounds=3), out=tmp_path / "python")
     assert hashes(python) == hashes(run("sapo", "rounds=3", out=tmp_path / "command"))

@@ -163,6 +163,7 @@ def check(name: str, settings: list[str], out: Path, monkeypatch: pytest.MonkeyP
         assert each.train_seconds * SPEED == pytest.approx(expected, rel=0.1, abs=2), kind
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("words", [*zip(sorted(SETTINGS)), *OPTIONS], ids=" ".join)
 def test_a_strategy_is_charged_its_flops(words: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,6 +172,7 @@ def test_a_strategy_is_charged_its_flops(words: Any, tmp_path: Path, monkeypatch
     check(name, [*usual, *more], tmp_path, monkeypatch)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("local", RULES)
 @pytest.mark.parametrize("name", OWN_STEPS)

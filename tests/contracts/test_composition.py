@@ -189,6 +189,7 @@ def test_these_are_all_that_take_a_server() -> None:
     assert found == sorted(TAKERS)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", sorted(set(TAKERS) - {"fedamd", "fedavg_m", "scaffold", "scaffold_m"})
@@ -204,6 +205,7 @@ def test_momentum_adds_up_the_steps_of_any_strategy(name: str) -> None:
         np.testing.assert_allclose(found, velocity, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", TAKERS)
 def test_no_momentum_is_the_plain_step_to_the_bit(name: str) -> None:
@@ -213,6 +215,7 @@ def test_no_momentum_is_the_plain_step_to_the_bit(name: str) -> None:
     assert (trajectory(make(rule, fedsim.Momentum(0.3)))[2:] != plain[2:]).any()
 
 
+@pytest.mark.repeats
 def test_one_server_optimizer_given_to_several_runs_begins_each_afresh() -> None:
     server = fedsim.Momentum(0.6)
     first, second = (trajectory(FedAvg(server=server)) for _ in range(2))
@@ -263,6 +266,7 @@ RULES = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("kind", RULES)
 def test_fedcompass_and_fedbuff_schedule_other_local_rules(kind: str) -> None:
     rule, expected = RULES[kind]
@@ -279,6 +283,7 @@ def test_fedcompass_and_fedbuff_schedule_other_local_rules(kind: str) -> None:
     np.testing.assert_allclose(models[1], expected(6)[[1, 2, 1, 3]].mean(axis=0), rtol=1e-12)
 
 
+@pytest.mark.repeats
 def test_afa_sends_the_mean_of_whatever_its_steps_follow() -> None:
     for kind in RULES:
         rule, expected = RULES[kind]
@@ -381,6 +386,7 @@ def test_a_preset_is_the_configuration_of_its_parts_under_its_own_name() -> None
         assert config == composed(*parts)[0]
 
 
+@pytest.mark.repeats
 def test_values_and_experiments_come_after_a_preset() -> None:
     config, chosen = composed("experiment=first", "strategy=fedadam", "server.beta1=0.5", "local=sam")
     assert (chosen["strategy"], config["server"]["beta1"], config["rounds"]) == ("fedadam", 0.5, 40)
@@ -427,6 +433,7 @@ def test_reports_name_a_preset_and_do_not_repeat_what_its_name_says(tmp_path: Pa
     }
 
 
+@pytest.mark.repeats
 def test_reports_mention_the_settings_of_a_preset_that_were_changed(tmp_path: Path) -> None:
     small = ["problem=quadratic", "clients=4", "cohort=4", "rounds=1"]
     for name, words in {
@@ -462,6 +469,7 @@ class Mine(fedsim.LocalSGD):
         return {**super().finish(ctx, x), "tasks": ctx.state["tasks"]}
 
 
+@pytest.mark.repeats
 def test_scaffold_corrects_the_steps_of_a_rule_of_ones_own() -> None:
     seen: dict[int, Tensor] = {}
     ends = []

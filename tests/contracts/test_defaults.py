@@ -23,6 +23,7 @@ def defaults_of(target: Any) -> dict[str, Any]:
     return {each.name: each.default for each in parameters if each.default is not each.empty}
 
 
+@pytest.mark.repeats
 def test_a_run_in_python_and_one_on_the_command_line_are_the_same(tmp_path: Path) -> None:
     """The hashes hold everything that happened: who was asked when, what it cost, and what was learnt."""
     there = fedsim.simulate(FedAvg(), stop=fedsim.Stop(rounds=2))
@@ -33,6 +34,7 @@ def test_a_run_in_python_and_one_on_the_command_line_are_the_same(tmp_path: Path
     assert there.metrics.equals(here.metrics)
 
 
+@pytest.mark.repeats
 def test_what_a_preset_implies_is_no_setting_without_effect() -> None:
     """The schedule of DFedAvgM can be simulated without training, though its name sets a momentum."""
     Assembly(*compose_run(["strategy=dfedavgm", "problem=none"], TESTS))

@@ -41,6 +41,7 @@ def test_every_name_is_tested_once() -> None:
     assert sorted([*NAMES, *SMALLEST, "flower"]) == sorted(choices("strategy", TESTS))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", sorted(SMALLEST))
 def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_path: Path) -> None:
@@ -56,6 +57,7 @@ def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_p
     assert resumed.instants[0] > 0
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None:
@@ -104,6 +106,7 @@ ASKED = {"fedamd", "rerce", "rerce_clu"}
 """In which tasks of several kinds differ: of each kind in ``test_fedamd`` and ``test_rerce``."""
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in ASKED])
 def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, tmp_path: Path) -> None:
@@ -124,6 +127,7 @@ def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, t
 # ---- the same bits, however it was run -----------------------------------------------------------------
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tmp_path: Path) -> None:
@@ -147,6 +151,7 @@ def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tm
 SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no script says how often anybody comes
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:

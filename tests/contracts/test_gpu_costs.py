@@ -101,6 +101,7 @@ def assert_agree(found: list[TaskResult], expected: list[TaskResult]) -> None:
 # ---- steps -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_more_steps_add_no_waits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,6 +163,7 @@ class Reversing(nn.Module):
         return x
 
 
+@pytest.mark.repeats
 def test_a_stack_has_fused_backward_passes_and_calls_hooks() -> None:
     problem, jobs = problem_of(cnn().insert(2, Reversing())), {"train": fedsim.LocalSGD(batch_size=2)}
     expected = trainer_for(problem, jobs, Randomness(0)).train(tasks_of(problem, 2))
@@ -186,6 +188,7 @@ class Overwriting(ScaffoldSteps):
         return payload
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("way", ["together", "alone", "sent to a worker"])
 @pytest.mark.parametrize("name", ["chain", "private head", "augmentation", "BatchNorm"])

@@ -94,6 +94,7 @@ def test_a_run_is_marked_if_any_part_was_not_deterministic(first: bool, tmp_path
     assert is_marked(fedsim.load(out))
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("owner", "flag", "value"), [(CUDNN, "allow_tf32", False), (CUDNN.conv, "fp32_precision", "ieee")]
 )

@@ -47,6 +47,7 @@ def test_server_optimizers_round_their_result_only(server: PlainStep, dtype: tor
     torch.testing.assert_close(found, expected.to(dtype), rtol=torch.finfo(dtype).eps, atol=0)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("keep_variance", [False, True])
 def test_gossip_keeps_equal_models(keep_variance: bool, dtype: torch.dtype) -> None:
     first, last = (
@@ -55,6 +56,7 @@ def test_gossip_keeps_equal_models(keep_variance: bool, dtype: torch.dtype) -> N
     torch.testing.assert_close(dict(last), dict(first), rtol=0, atol=0)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make", "total"),

@@ -63,6 +63,7 @@ BAD_REPLIES = {
 }
 
 
+@pytest.mark.repeats_except(4)
 @pytest.mark.parametrize("mistake", BAD_REPLIES)
 def test_a_wrong_use_of_a_reply_is_refused(mistake):
     act, expected = BAD_REPLIES[mistake]
@@ -136,6 +137,7 @@ SICKNESSES = {
 }
 
 
+@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("sickness", SICKNESSES)
 def test_a_malformed_result_is_rejected_counted_and_never_averaged(sickness):
     class Ill(Sick):
@@ -256,6 +258,7 @@ class Vandal(Tidy):
                 array[:] = 0
 
 
+@pytest.mark.repeats
 def test_a_strategy_that_writes_to_what_it_was_handed_changes_nothing():
     def run(strategy):
         return simulate(
@@ -334,6 +337,7 @@ def test_starting_vectors_are_one_for_all_or_one_each():
     assert dict(strategy.log) == expected
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_local_rules_cannot_spoil_each_others_start(kind):
     class Rough(fedsim.LocalSGD):

@@ -117,6 +117,7 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("problem", "kernel"), PATHS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -128,6 +129,7 @@ def test_a_gradient_of_ones_own_is_what_everybody_follows(strategy: str, problem
         assert any(not torch.equal(run.model[name], start[name]) for name in start) == moves
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_a_gradient_counts_as_well_if_it_is_assigned(problem: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,6 +146,7 @@ def trained_nowhere(problem: Problem) -> bool:
     return all(torch.equal(run.model[name], each) for name, each in problem.state_dict(problem.initial()).items())
 
 
+@pytest.mark.repeats
 def test_weighted_classes_weigh_the_same_under_every_rule() -> None:
     """One step of FedAvg on all of one client's examples, by autograd of the weighted loss."""
     weights = torch.tensor([1.0, 5.0, 0.2])
@@ -167,6 +170,7 @@ def test_weighted_classes_weigh_the_same_under_every_rule() -> None:
         torch.testing.assert_close(each, expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("problem", ["chain", "layers", "autograd", "logistic regression", "least squares"])
 def test_examples_of_ones_own_are_what_is_trained_on(problem: str) -> None:
@@ -229,6 +233,7 @@ ONLY_IN_ITS_PLACE = {
 """Where a hook of a problem is asked for."""
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(Problem) if name not in ON_A_GPU | FOR_FEW])
@@ -273,6 +278,7 @@ NO_HOOKS = {
 """Public methods of a local rule that are for strategies and trainers to call."""
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(fedsim.LocalSGD) if name not in NO_HOOKS])
@@ -312,6 +318,7 @@ NOT_IN_EVERY_RUN |= {"on_samples"}  # only in deployments
 NOT_IN_EVERY_RUN |= {"settings_listed_by_client"}  # only if the data number their clients
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("assigned", [False, True])
 @pytest.mark.parametrize("name", [name for name in hooks(Strategy) if name not in NOT_IN_EVERY_RUN])
@@ -329,6 +336,7 @@ def test_every_hook_of_a_strategy_is_called(name: str, assigned: bool) -> None:
     assert calls
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
@@ -402,6 +410,7 @@ def marked() -> Iterator[None]:
     assert (half, after) == tuple(again)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", DRAWING)
 def test_what_users_draw_is_a_function_of_the_seed(name: str, marked: None) -> None:
@@ -434,6 +443,7 @@ class Normalised(fedsim.LocalSGD):
         return gradient / gradient.norm()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("group", [1, 3])
 @pytest.mark.parametrize("kernel", KERNELS)
@@ -637,6 +647,7 @@ def masked() -> nn.Module:
     return module
 
 
+@pytest.mark.repeats
 def test_hooks_on_parameters_go_wherever_the_module_goes() -> None:
     for model in (masked, masked()):
         problem = Classification(data(), model, Iid())

@@ -126,6 +126,7 @@ def test_fedbuff_without_staleness_is_fedavg(clients: int, staleness: str) -> No
     assert_moved(averaged, problem)
 
 
+@pytest.mark.repeats
 def test_fedbuff_by_default_buffers_and_keeps_busy_one_cohort() -> None:
     local = LocalSGD(lr=0.1, steps=2)
     runs = [
@@ -155,6 +156,7 @@ def test_fedat_has_five_tiers_or_one_for_each_client() -> None:
         simulate(FedAT(tiers=5), Quadratic(), clients=3, cohort=1)
 
 
+@pytest.mark.repeats
 def test_server_rates_scale_the_step_and_nothing_else() -> None:
     local = LocalSGD(lr=0.1, steps=3)
     whole, half = (
@@ -253,6 +255,7 @@ def ended_at(problem: Quadratic, x: NDArray[np.float64], client: int, prox: floa
     return y
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("law", LAWS)
 def test_fedasync_mixes_by_staleness_as_its_paper_says(law: str) -> None:
     strategy = FedAsync(LocalSGD(lr=0.3, steps=3), alpha=0.6, rho=0.1, staleness=law, staleness_a=10, staleness_b=1)
@@ -267,6 +270,7 @@ def test_fedasync_mixes_by_staleness_as_its_paper_says(law: str) -> None:
     np.testing.assert_allclose(final, models[-1], rtol=1e-10)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("law", LAWS)
 def test_fedbuff_weighs_by_staleness_as_its_paper_says(law: str) -> None:
     settings: dict[str, Any] = {"buffer_size": 2, "server_lr": 0.8}
@@ -302,6 +306,7 @@ def test_fedat_weighs_its_tiers_as_its_paper_says() -> None:
     np.testing.assert_allclose(flat(run).numpy(), models[-1], rtol=1e-12)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_fedavg_weighs_its_cohort_as_its_paper_says(weighting: str) -> None:
     problem = small()
@@ -354,6 +359,7 @@ def test_fedavg_stops_at_its_biased_fixed_point_which_nears_the_optimum_with_the
     assert 80 < distance[0.2] / distance[0.02] < 120
 
 
+@pytest.mark.repeats
 def test_one_local_step_has_no_bias() -> None:
     problem = Quadratic(5)
     local = LocalSGD(lr=0.5, steps=1)
@@ -371,6 +377,7 @@ def image_run(name: str, **more: Any) -> Run:
     return simulate(strategies(LOCAL)[name], clients=20, cohort=5, seed=3, **settings)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_collected_training_equals_one_by_one(name: str) -> None:
@@ -414,6 +421,7 @@ def test_the_hash_seed_of_python_does_not_show() -> None:
     assert there == here
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_writing_records_does_not_show(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -433,6 +441,7 @@ def dropping() -> nn.Module:
     return nn.Sequential(nn.Linear(5, 8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, 3))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_evaluation_does_not_show_even_with_a_model_that_draws(name: str) -> None:
@@ -451,6 +460,7 @@ def test_evaluation_does_not_show_even_with_a_model_that_draws(name: str) -> Non
     pd.testing.assert_frame_equal(common.drop(columns="train_loss"), sometimes.metrics.drop(columns="train_loss"))
 
 
+@pytest.mark.repeats
 def test_an_observer_does_not_show_and_global_generators_neither_matter_nor_move() -> None:
     def run(seed: int, **more: Any) -> Run:
         torch.manual_seed(seed)
@@ -471,6 +481,7 @@ def test_an_observer_does_not_show_and_global_generators_neither_matter_nor_move
 # ---- every strategy meets the same devices -------------------------------------------------------
 
 
+@pytest.mark.repeats
 def test_the_strategy_changes_no_client() -> None:
     def clients(name: str) -> pd.DataFrame:
         run = simulate(strategies(LOCAL)[name], small(), field(), stop=Stop(rounds=3), clients=8, cohort=3)
@@ -498,6 +509,7 @@ def presence(strategy: Strategy) -> list[tuple[int, bytes]]:
     return changes[1:]  # the first is the state at the first instant, whenever that was
 
 
+@pytest.mark.repeats
 def test_the_strategy_changes_nobodys_presence() -> None:
     seen = {name: presence(strategy) for name, strategy in strategies(LocalSGD(steps=1)).items()}
     assert len(seen["fedavg"]) > 50
@@ -519,6 +531,7 @@ def fates(strategy: Strategy) -> dict[tuple[int, int], int | str]:
     }
 
 
+@pytest.mark.repeats
 def test_the_strategy_changes_no_task_of_a_client() -> None:
     met = {name: fates(strategy) for name, strategy in strategies(LocalSGD(steps=1)).items()}
     expected = met.pop("fedavg")

@@ -60,6 +60,7 @@ def test_methods_of_many_steps_resume_to_the_same_bits(method: type[fedsim.Strat
     assert hashes(interrupted(solve, tmp_path, lambda sim: sim.round == 20)) == hashes(solve())
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["masha1", "masha2", "onebit_adam", "one_byte"])
 def test_clients_that_follow_the_model_must_be_there(name: str, tmp_path: Path) -> None:

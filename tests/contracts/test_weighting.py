@@ -73,6 +73,7 @@ ONLY_UNIFORM = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(5)
 @pytest.mark.parametrize("name", NAMES)
 def test_every_method_takes_weights_by_samples_or_says_why_not(name: str) -> None:

@@ -78,6 +78,7 @@ def block(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> in
     return int(request.param)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @given(rows=rows_of, data=st.data())
 @settings(max_examples=60, deadline=None)

@@ -79,6 +79,7 @@ OF_TWO_DATES = {
 }
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kind", OF_TWO_DATES)
 def test_two_dates_whose_difference_is_the_label_are_found(kind: str) -> None:
     targets, changed = OF_TWO_DATES[kind]

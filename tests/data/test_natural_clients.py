@@ -32,6 +32,7 @@ def clients_of(data: Dataset) -> int:
     return len(data.train_ids.unique())
 
 
+@pytest.mark.repeats
 @needs_rdatasets
 @pytest.mark.parametrize("inside", ["mlmRev/Chem97", "nycflights13/planes", "datasets/iris"])
 def test_frames_are_those_that_pandas_reads(inside: str) -> None:
@@ -53,6 +54,7 @@ def test_no_other_function_of_pandas_is_called() -> None:
         unpickled(io.BytesIO(pickle.dumps(Query())))
 
 
+@pytest.mark.repeats
 @needs_rdatasets
 def test_schools_lie_in_authorities() -> None:
     schools, authorities = Schools().load(), Schools("authority").load()

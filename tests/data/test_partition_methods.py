@@ -108,6 +108,7 @@ def test_nothing_is_lost_or_held_twice(case: tuple[Partition, LabelTable, int], 
 WIDE = balanced(3000, ids=np.arange(3000) // 30)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("partition", every(20, 3000, 10, 3), ids=lambda one: type(one).__name__)
 def test_a_function_of_the_seed(partition: Partition) -> None:
     first, again, other = (parts_of(partition.split(WIDE, 20, Randomness(seed))) for seed in (1, 1, 2))

@@ -38,6 +38,7 @@ def texts(node):
             yield from texts(child)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("choice", READERS)
 def test_the_parser_takes_each_setting_in_a_message(tmp_path, choice):
@@ -48,6 +49,7 @@ def test_the_parser_takes_each_setting_in_a_message(tmp_path, choice):
         compose_run([*choice.split(), setting], tmp_path)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("lazy", "white"), [(False, 255), (True, 1)])
 def test_the_printed_settings_leave_images_unscaled(tmp_path, lazy, white):
     for at in range(20):

@@ -359,6 +359,7 @@ def test_charlstm_refuses_images() -> None:
 # ---- the transformer -----------------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("classes", "length", "width", "layers"), [(65, 64, 64, 2), (65, 128, 128, 4), (71, 80, 64, 2)]
 )
@@ -415,6 +416,7 @@ def test_a_transformer_refuses_what_it_cannot_divide_or_read() -> None:
         Transformer().build((1, 8, 8), 10)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("wrong", [5.0, -1.0, 2.5])
 @pytest.mark.parametrize("part", ["train_x", "test_x"])
 def test_charlstm_refuses_what_is_no_code_before_anything_is_drawn(part: str, wrong: float) -> None:
@@ -431,6 +433,7 @@ def test_charlstm_refuses_what_is_no_code_before_anything_is_drawn(part: str, wr
     )
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("data", "line"),
     [
@@ -453,6 +456,7 @@ def test_charlstm_on_other_data_is_one_line_and_no_run(
     assert not Path("run").exists()
 
 
+@pytest.mark.repeats
 def test_shakespeare_runs_from_the_command_line(
     installed: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

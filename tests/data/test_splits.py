@@ -43,6 +43,7 @@ def prepared(data: Any, partition: Any, clients: int = 3, seed: int = 0, **setti
     return problem
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(8)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("partition", [Natural(), Iid(), Dirichlet(), Sampled()], ids=lambda each: type(each).__name__)
@@ -120,6 +121,7 @@ def test_given_test_rows_are_checked_and_not_split_again() -> None:
     assert [line.split()[0] for line in data.findings.lines] == [str(each) for each in counts]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("train", "test"),
     [
@@ -158,6 +160,7 @@ def dated(form: str, step: str) -> pd.DataFrame:
     return frame.sample(frac=1, random_state=0)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("form", "step"),
@@ -206,6 +209,7 @@ def with_large_group(position: int, size: int = 600) -> pd.DataFrame:
     return pd.DataFrame({"x": np.arange(len(group)), "group": group, "label": np.arange(len(group)) % 2})
 
 
+@pytest.mark.repeats
 def test_one_large_group_is_never_held_out() -> None:
     for position in range(12):
         frame = with_large_group(position)

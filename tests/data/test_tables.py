@@ -133,6 +133,7 @@ def test_a_setting_decides_what_a_cell_means(cell: str, settings: dict[str, Any]
     assert TableFile(cells(lambda at: cell), exclude="b", **settings).load().train_x.unique().tolist() == [value]
 
 
+@pytest.mark.repeats
 def test_hospitals_without_a_header_are_clients(capsys: pytest.CaptureFixture[str]) -> None:
     for site in ("north", "south"):
         table("61,?,0", lambda at: f"{40 + at}.0,{['?', -9, 200][at % 3]},{at % 2}", 19, f"heart/{site}.data")
@@ -214,6 +215,7 @@ def test_the_earlier_reading_keeps_its_mistakes() -> None:
     assert encode_table(data.encoding, "rows.csv").equal(torch.from_numpy(x))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("scaling", ["images", "features", "all", "none"])
 def test_a_clean_file_has_the_data_of_the_earlier_reading(scaling: str) -> None:
     row = lambda at: f"{at / 7},{at % 3 == 0},{['NA', '?', 'x'][at % 3]},00{at % 4},{at % 2}.0"  # noqa: E731
@@ -239,6 +241,7 @@ def test_a_text_that_parquet_stores_once_is_not_copied() -> None:
     assert column.isna().tolist() == [False, True] * 5
 
 
+@pytest.mark.repeats
 def test_data_beyond_the_memory_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (limits, charsets):
         monkeypatch.setattr(module, "memory_limit", lambda: 10**6)

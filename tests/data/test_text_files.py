@@ -118,6 +118,7 @@ def test_empty_rows_between_whole_sentences_do_not_join_them(tmp_path):
     assert sentences(tmp_path / "a.tsv") == [[("a", "O"), ("b", "B-X")], [("c", "O")]] * 3
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("suffix", ["csv", "json.csv", "parquet", "jsonl"])
 def test_prompts_and_completions_may_be_messages(suffix, tmp_path):
     whole, path = chat("a", "b", "it's", "d", system="s"), tmp_path / f"a.{suffix}"

@@ -61,6 +61,7 @@ def run(problem, compute, local, strategy=FedAvg, clients=2, rounds=1, **more):
     return fedsim.simulate(strategy(local), problem, system, stop=fedsim.Stop(rounds=rounds), clients=clients, **more)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("model", "expected"),
     [
@@ -104,6 +105,7 @@ class Last(nn.Module):
         return (output[0] if isinstance(output, tuple) else output)[:, -1, :10]
 
 
+@pytest.mark.repeats
 def test_lstms_and_attention_are_counted():
     lstm = classification(Last(nn.LSTM(8, 256, 2, batch_first=True)), (8, 8))
     assert count_flops(prepared(lstm)).forward == 12_713_984
@@ -151,6 +153,7 @@ def test_a_client_pays_for_the_lengths_of_its_own_examples(is_padded, seed):
     assert sorted(found) == pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.repeats
 def test_a_report_of_losses_takes_longer_for_longer_texts():
     lengths, clients = np.array([2, 3, 4, 5, 3, 20, 9, 14]), np.arange(8) // 4
     ids = np.where(np.arange(20) < lengths[:, None], 2 + np.arange(20) % 7, 1)
@@ -230,6 +233,7 @@ def test_products_without_a_formula_are_named(function, name, caplog):
     assert re.search(f"the FLOPs of .*{name}.* are not counted, so times are too short", caplog.text)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("flops", [None, 1e6])
 def test_a_full_gradient_takes_the_time_and_the_energy_of_an_epoch(flops):
     def first_task(strategy):
@@ -295,6 +299,7 @@ def test_adapters_of_attention_are_counted():
     assert adapted.training == plain.training - of_weights + 3 * (first + second) - to_inputs
 
 
+@pytest.mark.repeats
 def test_counting_changes_neither_statistics_nor_random_numbers():
     def final(compute):
         torch.manual_seed(0)
@@ -304,6 +309,7 @@ def test_counting_changes_neither_statistics_nor_random_numbers():
     assert final(DeviceCompute("middle_phone")) == final(DeviceCompute("middle_phone", flops=1))
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("clients", [2, 30])
 @pytest.mark.parametrize(
     ("local", "steps", "examples"),

@@ -61,6 +61,7 @@ FILES = {
 }
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("file", FILES)
 def test_each_format_quotes_both_spellings_and_no_other_names(file, caplog):
     read, write = FILES[file]
@@ -76,6 +77,7 @@ def test_each_format_quotes_both_spellings_and_no_other_names(file, caplog):
             assert wanted in line
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("file", "settings"),
     [

@@ -86,6 +86,7 @@ def test_an_existing_app_runs_and_leaves_all_records(folder):
 HASHES = ("model_sha256", "events_sha256", "code_sha256", "config_sha256")
 
 
+@pytest.mark.repeats
 def test_it_is_the_same_run_again(folder):
     _, one = run(out="one")
     _, two = run(out="two")
@@ -245,6 +246,7 @@ FOLDERS = {
 }
 
 
+@pytest.mark.repeats_except(2)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("mistake", FOLDERS)
 def test_a_folder_that_is_no_app_is_refused_in_a_line(mistake, copied, capsys):
@@ -256,6 +258,7 @@ def test_a_folder_that_is_no_app_is_refused_in_a_line(mistake, copied, capsys):
     assert not [name for name in sys.modules if name.partition(".")[0] == "flowerapp"]
 
 
+@pytest.mark.repeats
 def test_there_must_be_an_app_and_it_must_be_a_folder(capsys, folder):
     assert refused(capsys, app=folder / "nowhere") == f"strategy.app={folder}/nowhere: there is no such folder"
     assert main(["run", "strategy=flower"]) == 2
@@ -303,6 +306,7 @@ def test_a_client_that_raises_ends_the_run_or_loses_its_task(copied, capsys):
     assert "FlowerApp: the client app raised ValueError: no data (client 1, task 1, 'train')" in said
 
 
+@pytest.mark.repeats
 def test_a_run_that_did_not_end_cannot_be_resumed_and_says_so(copied, capsys):
     stopping(copied, "fail")
     assert (

@@ -120,6 +120,7 @@ def test_the_other_methods_use_all_sites_or_say_what_they_ignore(tmp_path, caplo
     assert WARNING[name] in caplog.text if name in WARNING else "ignores" not in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("case", ["plain", "resumed", "large"])
 def test_the_servers_control_variate_stays_the_mean_of_the_sites(tmp_path, monkeypatch, case):
@@ -178,6 +179,7 @@ class Careful(Stale):
         self.seen.append(fed.samples.tolist())
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "is_late"), [("Stale", True), ("Stale", False), ("Careful", True)])
 def test_a_users_strategy_gets_the_change_or_a_warning(tmp_path, caplog, name, is_late):
@@ -188,6 +190,7 @@ def test_a_users_strategy_gets_the_change_or_a_warning(tmp_path, caplog, name, i
     assert ("does not define on_samples" in caplog.text) == is_outdated == (name == "Stale" and is_late)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("is_old_node", [False, True])
 def test_epsilon_counts_the_sampling_rate_of_a_site_that_shrinks(tmp_path, is_old_node):
@@ -212,6 +215,7 @@ def test_a_site_that_grows_stays_within_its_epsilon(tmp_path):
     assert clients.epsilon.max() <= 3
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("is_restarted", [True, False])
 def test_a_rejected_site_joins_when_it_is_mended(tmp_path, caplog, is_restarted):
@@ -224,6 +228,7 @@ def test_a_rejected_site_joins_when_it_is_mended(tmp_path, caplog, is_restarted)
     assert caplog.text.count("node 1002 is rejected") == 1
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
 def test_no_task_is_sent_after_the_last_round(tmp_path, strategy):
@@ -232,6 +237,7 @@ def test_no_task_is_sent_after_the_last_round(tmp_path, strategy):
     assert sum(each.metadata.message_type == TRAIN for each in grid.pushed) == (run.events.down_bytes > 0).sum() == 6
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("strategy", "good"), [("fedcompass", 0), ("fedavg", 0), ("fedbuff", 2), ("fedfix", 0)])
 def test_a_run_whose_tasks_all_fail_ends_with_their_error(tmp_path, strategy, good):
@@ -245,6 +251,7 @@ def test_a_run_whose_tasks_all_fail_ends_with_their_error(tmp_path, strategy, go
         deployed(grid)
 
 
+@pytest.mark.repeats
 def test_a_site_with_another_version_of_an_imported_file_is_named(tmp_path, monkeypatch, caplog):
     code = "import site_rate\nfrom fedsim.strategies.fedavg import FedAvg\nclass Own(FedAvg): ...\n"
     (tmp_path / "site_method.py").write_text(code)

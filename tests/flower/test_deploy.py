@@ -314,6 +314,7 @@ def test_a_signal_leaves_no_half_of_the_files(
     assert (shown.out, list(folder.iterdir())) == ("", [])
 
 
+@pytest.mark.repeats
 def test_it_is_told_where_the_records_will_be(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["deploy", *QUICK, "clients=2", "out=there"]) == 0
     assert "# Its records are written to there.\n" in capsys.readouterr().out

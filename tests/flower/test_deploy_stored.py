@@ -59,6 +59,7 @@ def sent(capsys: pytest.CaptureFixture[str], *words: str) -> set[str]:
     return set(names) - {".info/CONTENT", "pyproject.toml"}
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("app", [".", "my_app"])
 def test_an_app_has_the_code_and_no_runs_data_keys_or_copies(app: str, capsys: pytest.CaptureFixture[str]) -> None:
     others = "runs/a/.fedsim-run runs/a/config.yaml study/.fedsim-outputs study/report.md sites/0/train.json rows.jsonl"

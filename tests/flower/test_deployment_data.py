@@ -92,12 +92,14 @@ def test_nodes_read_their_images_with_the_size_scaling_and_classes_of_the_server
     assert_is_one_step_on(grid, run, x, torch.tensor([int(name == "dog") for name, _ in examples]))
 
 
+@pytest.mark.repeats
 def test_a_deployment_on_lazy_data_is_its_simulation(tmp_path):
     write_images(tmp_path / "pets", {"cat": 10, "dog": 10})
     grid = grid_of(tmp_path, *ONE_STEP, "data=image_folder", f"data.path={tmp_path}/pets", "data.lazy=true")
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
+@pytest.mark.repeats
 def test_a_node_needs_no_trace_of_the_server(tmp_path):
     write_trace(tmp_path / "server", {"seconds_per_step": np.array([0.1, 0.2])}, None)
     grid = grid_of(tmp_path, "compute=trace", f"compute.path={tmp_path}/server", wait_seconds=1.0)
@@ -106,6 +108,7 @@ def test_a_node_needs_no_trace_of_the_server(tmp_path):
     assert deployed(grid).summary["version"] == 2
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("own", "reason"),
@@ -128,6 +131,7 @@ def test_a_node_whose_data_do_not_fit_is_rejected_with_the_reason(tmp_path, own,
         without_the_server(grid, tmp_path / "server")
 
 
+@pytest.mark.repeats
 def test_running_statistics_that_stay_at_the_clients_are_rejected(tmp_path):
     model = ("problem=classification", "data=digits", "model.hidden=[8]", "model.batch_norm=true", "partition=iid")
     with pytest.raises(ConfigError, match=r"problem\.buffers=local.*needs a simulation"):

@@ -18,6 +18,7 @@ PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
 AT_NODES = (*PRIVATE, "privacy.noise_by=client")
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("noise_by", "updates"), [("client", 3), ("server", 1)])
 def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
@@ -29,6 +30,7 @@ def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
     assert "follows from its seed" not in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
@@ -77,6 +79,7 @@ def test_nodes_clip_the_change_of_their_adapters(tmp_path):
     assert difference(deployed(grid).model, simulated(plain, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "stage",
@@ -90,6 +93,7 @@ def test_nodes_and_server_agree_that_a_first_update_is_a_whole_model(tmp_path, s
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
+@pytest.mark.repeats
 def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp_path):
     settings = (*IMAGES, *PRIVATE, "round.sampling=online", "rounds=1", "local.steps=1")
     run = deployed(grid_of(tmp_path, *settings, loader="support.own_data:examples"))
@@ -97,6 +101,7 @@ def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp
     assert all(torch.isfinite(each).all() for each in run.model.values())
 
 
+@pytest.mark.repeats
 def test_nodes_get_no_ranges_of_columns(tmp_path, monkeypatch):
     sent, pack = [], DataEncoding.pack
     monkeypatch.setattr(DataEncoding, "pack", lambda self: sent.append(self.json) or pack(self))

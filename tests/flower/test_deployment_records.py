@@ -32,6 +32,7 @@ def predicted(grid, out):
     return parts.run()
 
 
+@pytest.mark.repeats
 def test_a_deployment_leaves_the_tables_of_a_simulation_on_a_wall_clock(tmp_path):
     grid = grid_of(tmp_path, "strategy=fedbuff", "cohort=2", "rounds=5", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -49,6 +50,7 @@ def test_a_deployment_leaves_the_tables_of_a_simulation_on_a_wall_clock(tmp_path
     assert not (out / "checkpoint").exists()
 
 
+@pytest.mark.repeats
 def test_times_of_a_task_lie_in_their_order_and_bytes_are_what_travelled(tmp_path):
     grid = grid_of(tmp_path, "rounds=3", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -86,6 +88,7 @@ def test_a_report_lays_a_deployment_beside_the_simulation_that_predicted_it(tmp_
     assert times[0] == pytest.approx(float(run.metrics["time"].iloc[3]), abs=1e-6)
 
 
+@pytest.mark.repeats
 def test_profile_is_what_was_measured(tmp_path):
     grid = grid_of(tmp_path, "rounds=3", "local.steps=4", speeds=(0.25, 0.5, 0.5))
     seen = []
@@ -94,6 +97,7 @@ def test_profile_is_what_was_measured(tmp_path):
     assert seen[-1] == pytest.approx([1.0, 2.0, 2.0], abs=0.05)
 
 
+@pytest.mark.repeats
 def test_a_real_deadline_calls_stragglers_back(tmp_path):
     grid = grid_of(tmp_path, "rounds=2", "round.deadline=2.5", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -102,6 +106,7 @@ def test_a_real_deadline_calls_stragglers_back(tmp_path):
     assert run.events["dispatched"].unique()[1] == pytest.approx(2.5)
 
 
+@pytest.mark.repeats
 def test_time_limit_is_in_wall_seconds(tmp_path):
     grid = grid_of(tmp_path, "rounds=null", "time_limit=5.5", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -110,6 +115,7 @@ def test_time_limit_is_in_wall_seconds(tmp_path):
     assert run.summary["version"] == 1
 
 
+@pytest.mark.repeats
 def test_a_signal_stops_a_deployment_that_waits_for_nodes(tmp_path):
     grid = grid_of(tmp_path, speeds=())
     grid.clock.later(3.0, lambda: signal.raise_signal(signal.SIGTERM))
@@ -123,6 +129,7 @@ def test_a_signal_stops_a_deployment_that_waits_for_nodes(tmp_path):
     assert deployed(grid).summary["version"] == 2
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("schedule", ["checkpoint.events=1", "checkpoint.seconds=3600"])
 def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
@@ -142,6 +149,7 @@ def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
     assert torch.equal(load_file(file)["x"], run.model["x"])
 
 
+@pytest.mark.repeats
 def test_a_deployment_of_an_earlier_release_is_not_resumed_but_another_starts_from_its_model(tmp_path, capsys):
     grid = grid_of(tmp_path, "rounds=100", "local.steps=4", speeds=SPEEDS)
     grid.clock.later(9.0, lambda: signal.raise_signal(signal.SIGTERM))
@@ -197,6 +205,7 @@ def test_a_loader_that_does_not_load_is_said_in_one_line(tmp_path, loader, said)
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.repeats
 def test_a_node_with_data_of_its_own_may_not_claim_more_than_is_allowed(tmp_path):
     grid = grid_of(
         tmp_path, *IMAGES, "rounds=1", loader="support.own_data:examples", most_samples=1000, wait_seconds=1.0

@@ -38,6 +38,7 @@ def tasks_of(grid):
     return [each for each in grid.pushed if each.metadata.message_type == TRAIN]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
@@ -62,6 +63,7 @@ def test_two_kills_leave_the_model_and_the_records_of_the_simulation(tmp_path, d
     assert not (tmp_path / "out/checkpoint").exists()
 
 
+@pytest.mark.repeats
 def test_nodes_without_a_number_are_the_same_clients_again_and_one_may_stay_away(tmp_path):
     grid = grid_of(tmp_path, *RARELY, "checkpoint.events=1", "rounds=6", speeds=(), wait_seconds=1.0)
     grid.add(30, 0.1)
@@ -147,6 +149,7 @@ def test_a_checkpoint_has_no_secret_and_unknown_releases_end_the_run(tmp_path):
         deployed(grid)
 
 
+@pytest.mark.repeats
 def test_the_examples_of_nodes_with_local_data_survive(tmp_path):
     settings = (*IMAGES, *RARELY, "rounds=3")
     grid = grid_of(tmp_path, *settings, speeds=SPEEDS, loader="support.own_data:examples", wait_seconds=1.0)

@@ -96,6 +96,7 @@ def normalising() -> ClientApp:
     return app
 
 
+@pytest.mark.repeats
 def test_batch_normalisation_is_averaged_as_in_flower_and_never_extrapolated() -> None:
     def result(strategy) -> flowers.Result:
         with torch.random.fork_rng():
@@ -137,6 +138,7 @@ def test_shares_of_nodes_and_functions_for_metrics() -> None:
     assert {n: each["replies"] for n, each in result.evaluate_metrics_clientapp.items()} == {2: 2, 4: 2, 5: 2}
 
 
+@pytest.mark.repeats
 def test_each_round_is_evaluated_on_its_own_model_while_training_goes_on() -> None:
     grid = AppGrid(descending(), (1, 1, 9))
     result, run = grid.serve(FedAsync(rho=0, concurrency=3), 12, {"evaluate_fn": at_server}, cohort=1)
@@ -150,6 +152,7 @@ def test_each_round_is_evaluated_on_its_own_model_while_training_goes_on() -> No
     assert [each.content["config"]["server-round"] for _, each in grid.sent("evaluate", 102)] == [12]
 
 
+@pytest.mark.repeats
 def test_updates_that_wait_at_the_end_have_their_metrics() -> None:
     result, run = AppGrid(descending()).serve(FedBuff(buffer_size=4), 2)
     assert (run.summary["version"], list(result.train_metrics_clientapp)) == (1, [1, 2])
@@ -186,6 +189,7 @@ def test_a_run_directory_is_written(tmp_path) -> None:
     assert not grid.pushed
 
 
+@pytest.mark.repeats
 def test_the_server_clips_and_adds_secret_noise() -> None:
     def model(**privacy) -> tuple[np.ndarray, fedsim.Run]:
         strategy = FedAvg(weighting="uniform")

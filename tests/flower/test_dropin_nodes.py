@@ -73,6 +73,7 @@ def test_a_run_in_which_no_reply_is_valid_ends_with_the_reason(strategy) -> None
     assert len(grid.sent()) < 20
 
 
+@pytest.mark.repeats
 def test_a_node_that_always_fails_pauses_and_uses_up_no_rounds(caplog) -> None:
     grid = AppGrid(descending(weights=(1, 1)), (5, 5, 0.01))  # the third node has no weight, and raises an error
     _, run = grid.serve(FedBuff(), 4, fraction_evaluate=0)
@@ -81,6 +82,7 @@ def test_a_node_that_always_fails_pauses_and_uses_up_no_rounds(caplog) -> None:
     assert "IndexError: list index out of range" in caplog.text
 
 
+@pytest.mark.repeats
 def test_a_repeated_reply_counts_once() -> None:
     grid = AppGrid(descending())
     expected, _ = AppGrid(descending()).serve(FedBuff())
@@ -116,6 +118,7 @@ def test_a_strategy_that_needs_the_number_of_clients_takes_late_nodes_in_free_pl
     assert caplog.text.count("node 102 is not used") == 1
 
 
+@pytest.mark.repeats
 def test_a_round_does_not_wait_for_a_node_that_has_left() -> None:
     grid = AppGrid(descending(), (1, 1, 500))
     grid.spans = {102: (0, 3)}
@@ -142,6 +145,7 @@ def test_an_asynchronous_run_does_not_wait_for_a_silent_node(strategy) -> None:
     assert grid.now < 100  # the timeout is an hour
 
 
+@pytest.mark.repeats
 def test_a_late_reply_is_collected_and_not_used_and_its_node_works_again() -> None:
     grid = AppGrid(descending(), (1, 1, 7))
 
@@ -157,6 +161,7 @@ def test_a_late_reply_is_collected_and_not_used_and_its_node_works_again() -> No
     assert grid.sent(node=102)[1][0] >= 7
 
 
+@pytest.mark.repeats
 def test_a_straggler_gets_no_message_before_it_has_finished() -> None:
     grid = AppGrid(descending(), (1, 1, 5))
     _, run = grid.serve(FedAvg(round=Round(deadline=2)), 12, fraction_evaluate=0)

@@ -74,6 +74,7 @@ METHODS = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_the_run_equals_a_simulation_of_the_strategy(name: str) -> None:

@@ -62,6 +62,7 @@ def test_epochs_under_another_key_of_the_message_are_charged(caplog) -> None:
     assert 'in place of message.content["config"]["epochs"]' in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("costs", [{}, {"epochs": 2, "batch_size": 1}])
 def test_default_costs_that_the_app_contradicts_are_named(costs, caplog) -> None:
     server = starting(lambda: as_strategy(FedAvg(), fraction_evaluate=0), 1)

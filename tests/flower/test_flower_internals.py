@@ -117,6 +117,7 @@ def test_no_server_starts_without_the_guard(program: str, change: str, undone, m
     assert f"pip install 'flwr=={internals.TESTED}.*'" in line
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", internals.REPLY_HANDLERS)
 def test_no_superlink_starts_without_the_filter_of_replies(name: str, undone, monkeypatch) -> None:
     router = import_module("flwr.superlink.routers.fleet.router")

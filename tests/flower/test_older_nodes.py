@@ -43,6 +43,7 @@ def assert_as_today(tmp_path, make_grid, *releases):
     return runs
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("release", OLDER)
 def test_each_new_setting_of_a_released_choice_is_declared(release):
     assert (RELEASES / release / CODE).exists()

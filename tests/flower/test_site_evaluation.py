@@ -31,6 +31,7 @@ def accuracies(run, tests):
     return [(run.predict(rows).prediction == rows.label).mean() for rows in tests.values()]
 
 
+@pytest.mark.repeats
 def test_sites_measure_their_test_parts_and_one_without_has_no_number(tmp_path, caplog):
     grid, replies = sites_grid(tmp_path, "rounds=3", "client_eval_every=2"), {}
     tests = with_test_parts(grid, [0, 2])
@@ -51,6 +52,7 @@ def test_sites_measure_their_test_parts_and_one_without_has_no_number(tmp_path, 
     assert [row[-1] for row in table.rows[::2]] == [f"{first:.3f}", f"{last:.3f}"]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [(), ("client_eval_every=1",), ("problem.client_test=0.2", "data.time=u")])
 def test_without_held_out_examples_there_is_no_number(tmp_path, settings):
@@ -111,6 +113,7 @@ def test_personal_models_are_evaluated_at_their_nodes(tmp_path):
     assert runs[0].personal_loss[0] == pytest.approx(runs[1].loss[0]) != runs[0].loss[0]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["old node", "text", "negative count", "silence"])
 def test_a_site_without_a_valid_reply_has_no_number(tmp_path, caplog, fault):

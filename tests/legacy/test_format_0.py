@@ -69,11 +69,13 @@ def test_they_share_a_group_with_new_seeds(name: str) -> None:
     assert not [each for each in lines if "in data" in each or "as a round" in each]
 
 
+@pytest.mark.repeats
 def test_other_settings_are_another_group() -> None:
     assert main(["run", *COMMANDS["linear"].split(), "local.lr=0.2", "seed=1", "out=new"]) == 0
     assert list(as_groups(["complete/linear", "new"])) == ["local.lr=0.1", "local.lr=0.2"]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["fedadam", "linear", "unbiased", "all_clients"])
 def test_a_stopped_run_is_computed_again_beside_the_original(name: str, capsys: pytest.CaptureFixture) -> None:

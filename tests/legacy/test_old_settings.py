@@ -39,6 +39,7 @@ def test_every_choice_exists_and_all_its_keys_are_translated() -> None:
             assert not each or check_settings(each, key).keys() == each.keys()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_commands_give_the_results_of_the_release(name: str, tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
@@ -56,6 +57,7 @@ def test_an_old_command_has_the_configuration_of_todays() -> None:
     assert composed(old) == today
 
 
+@pytest.mark.repeats
 def test_files_of_users_may_have_old_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("conf/experiment").mkdir(parents=True)

@@ -109,6 +109,7 @@ def test_smoothing_averages_the_straight_lines_between_evaluations(seeds, scale)
     np.testing.assert_allclose(values, np.interp(windows, xs, ys).mean(1), atol=1e-6)
 
 
+@pytest.mark.repeats
 def test_own_methods_stand_out_and_never_have_the_colour_of_a_main_method(nine, tmp_path):
     main_colours = {line.get_color() for line in plots.metric_against_time(nine, order=NINE[:7]).lines}
     own = write_run(tmp_path / "a", strategy={"_target_": "mine.FedAvg"})
@@ -189,6 +190,7 @@ def test_every_strategy_has_a_name():
     assert {path.stem for path in Path(__file__).parents[2].glob("conf/strategy/*.yaml")} == set(METHOD_NAMES)
 
 
+@pytest.mark.repeats
 def test_labels_are_text(nine):
     labels = ["_hidden", r"$\frac{$ 5", "$a_b$", "=1"]
     ax = plots.metric_against_time(dict(zip(labels, nine.values(), strict=False)))

@@ -46,6 +46,7 @@ def drawn(name, groups, ax):
     return kind.draw(runs, ax)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("is_own", [True, False])
 @pytest.mark.parametrize("name", [*plots.FIGURES, "ratios", "report"])

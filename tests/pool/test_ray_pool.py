@@ -337,6 +337,7 @@ class Counting(InlinePool):
         super().forget(task)
 
 
+@pytest.mark.repeats
 def test_every_result_is_collected_or_forgotten() -> None:
     pool = Counting()
     # Over-selection cancels every straggler, trained or not; drop-outs are never trained.

@@ -77,6 +77,7 @@ def test_a_thread_draws_the_numbers_of_the_global_generator() -> None:
         assert not has_drawn(0, torch.device("cpu"))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(24))
 def test_random_classes_use_threads_with_the_same_bits(seed: int, helped: set[str]) -> None:
@@ -84,6 +85,7 @@ def test_random_classes_use_threads_with_the_same_bits(seed: int, helped: set[st
     assert helped == BOTH
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("seed", "effect"), list(enumerate(EFFECTS)))
 def test_random_classes_with_an_effect_stay_on_one_thread(seed: int, effect: str, helped: set[str]) -> None:
@@ -237,6 +239,7 @@ def linear() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 3))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("model", "rule"),

@@ -134,6 +134,7 @@ LAZY_TOKENS = [{"input_ids": each, "labels": each} for each in TEXTS]
 TOKEN_DATA = {"resident": (IDS, TOKENS, IDS, TOKENS), "lazy": (LAZY_TOKENS, LAZY_TOKENS)}
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("form", TOKEN_DATA)
 @pytest.mark.parametrize("shift", [True, False])
@@ -240,6 +241,7 @@ def test_random_transformations_are_keyed_by_the_step() -> None:
     assert not problem.batch_of(0, None, 1).inputs.equal(problem.batch_of(0, None, 2).inputs)
 
 
+@pytest.mark.repeats
 def test_runs_with_random_transformations_repeat() -> None:
     def weights(global_seed: int) -> dict[str, Tensor]:
         torch.manual_seed(global_seed)

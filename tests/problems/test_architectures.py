@@ -63,6 +63,7 @@ def test_one_architecture_for_all_is_a_run_with_this_model(number, settings, mor
     pd.testing.assert_frame_equal(several.metrics[columns], alone.metrics[columns], rtol=1e-5)
 
 
+@pytest.mark.repeats
 def test_faster_devices_get_larger_models_and_pay_for_their_own():
     run = simulate(FedDF(LocalSGD(steps=3), steps=0), problem(THREE), 1)
     clients = run.clients.sort_values("seconds_per_step")
@@ -75,6 +76,7 @@ def test_faster_devices_get_larger_models_and_pay_for_their_own():
     assert list(events.up_bytes) == list(events.down_bytes) == [sizes[each] for each in events.architecture]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_metrics_are_given_for_each_architecture_and_as_means_over_clients(name):
@@ -87,6 +89,7 @@ def test_metrics_are_given_for_each_architecture_and_as_means_over_clients(name)
     assert last.accuracy == pytest.approx(np.average(each, weights=np.bincount(judged.architecture)))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["feddf", "local"])
 def test_clients_without_examples_are_in_no_mean(name):
     models = Architectures([small, deep], [0, 0, 1, 1, 1, 1])
@@ -102,6 +105,7 @@ def test_clients_without_examples_are_in_no_mean(name):
         assert last.architecture1_loss == pytest.approx(torch.nn.functional.cross_entropy(module(x), y).item())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("slow", ["down", "up"])
 def test_of_equal_processors_those_with_faster_links_get_larger_models(slow):
     network = LognormalNetwork(**{slow: 1e-3})
@@ -123,6 +127,7 @@ def test_all_methods_have_the_same_clients():
     assert len({tuple(run.clients.architecture) for run in runs[:3]}) == 1
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("make", [FedAvg, FedBuff, HeteroFL])
 def test_strategies_with_one_model_reject_a_list(make):
     with pytest.raises(fedsim.ConfigError, match=f"^model=architectures: {make.__name__} needs one model"):
@@ -173,6 +178,7 @@ def test_each_model_is_saved_and_predicts(name, tmp_path):
         run.predict(x)
 
 
+@pytest.mark.repeats
 def test_each_site_is_judged_by_its_own_architecture():
     (x, y), sites = arrays(300), np.arange(300) // 50
     data = fedsim.Dataset.from_arrays(x, y, clients=sites)

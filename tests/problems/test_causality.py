@@ -52,6 +52,7 @@ def test_a_module_that_reads_ahead_is_found(caplog):
         run_on(WithLoss(both_ways=True), TOKENS, TOKENS)
 
 
+@pytest.mark.repeats
 def test_a_stopped_run_of_an_earlier_release_only_gets_the_warning(caplog, monkeypatch):
     monkeypatch.setattr(fedsim.Classification, "_reading", TablesOf02())
     run_on(WithLoss(both_ways=True), TOKENS, TOKENS)

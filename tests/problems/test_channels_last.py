@@ -84,6 +84,7 @@ def formats(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return found
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("norm", [nn.BatchNorm2d, partial(nn.GroupNorm, 2), lambda _: nn.Dropout(0.5)])
 def test_a_gradient_has_the_bits_of_plain_torch_in_this_format(norm: Any) -> None:
     module = Net(norm)
@@ -254,6 +255,7 @@ def activates_view(x: Tensor) -> Tensor:
     return (x + 0).view(-1, 128).relu_()
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "flatten", [writes_into_view, writes_behind_view, writes_into_one_of_two_views, activates_view]
 )

@@ -61,6 +61,7 @@ def assembly(settings):
     return Assembly(*compose_run([*{w.partition("=")[0]: w for w in f"{RUN} {settings}".split()}.values()], Path.cwd()))
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kind", TEMPLATES)
 def test_each_answer_follows_its_prompt_and_ends(kind):
     words = spaced_tokenizer(TEMPLATES[kind])

@@ -22,6 +22,7 @@ def simulate(module: nn.Module, **more: Any) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=2), clients=2, cohort=2, **more)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("value", [math.nan, -math.inf])
 @pytest.mark.parametrize("norm", [nn.Identity, nn.BatchNorm1d])
@@ -53,5 +54,6 @@ class Observed(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.repeats
 def test_a_running_statistic_may_start_at_infinity() -> None:
     assert X.min() <= simulate(Observed()).model["smallest"] < 0

@@ -188,6 +188,7 @@ def test_more_classes_are_odd_against_even() -> None:
     assert list(logistic(4, partition=Sampled(9)).client_table()) == ["samples"]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("kept", [0.0, 0.3])
 @pytest.mark.parametrize("partition", [Sampled(7, 0.2), Dirichlet(0.3)])
@@ -257,6 +258,7 @@ def test_without_noise_all_clients_measure_the_same_and_the_loss_vanishes() -> N
         torch.testing.assert_close(h @ problem.optimum, y, rtol=1e-10, atol=1e-10)
 
 
+@pytest.mark.repeats
 def test_the_truth_and_the_clients_own_are_normal() -> None:
     truths = torch.cat([squares(3, seed, noise=0.0, dimension=8, samples_low=8).optimum for seed in range(250)])
     assert abs(float(truths.mean())) < 5 / np.sqrt(2000)
@@ -270,6 +272,7 @@ def test_the_truth_and_the_clients_own_are_normal() -> None:
     assert abs(float((away**2).mean()) - 1) < 5 * np.sqrt(2 / 2100)
 
 
+@pytest.mark.repeats
 def test_features_errors_and_sample_counts_have_the_stated_laws() -> None:
     problem = squares(400, dimension=2, samples_low=100, samples_high=139, shift=2.0, variance_low=4, variance_high=9)
     means = np.array([float(problem.examples(i)[0].mean()) for i in range(400)])
@@ -365,6 +368,7 @@ def steepest(problem: Convex) -> float:
     return float(np.linalg.eigvalsh(h.T @ h / len(h))[-1]) / 4 + problem.l2
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("problem", [squares(1, samples_low=40, samples_high=40), logistic(1, l2=0.3)])
 def test_one_client_converges_at_the_rate_of_gradient_descent(problem: Convex) -> None:
     largest = steepest(problem)
@@ -379,6 +383,7 @@ def test_one_client_converges_at_the_rate_of_gradient_descent(problem: Convex) -
     assert distance[-1] < 1e-10 < distance[0]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
 @pytest.mark.parametrize("make", [squares, logistic])
 def test_one_local_step_of_everybody_is_gradient_descent_on_the_aim(make: Any, weighting: str) -> None:
@@ -394,6 +399,7 @@ def test_one_local_step_of_everybody_is_gradient_descent_on_the_aim(make: Any, w
     assert problem.evaluate(reached)["loss"] < 0.9 * problem.evaluate(problem.initial())["loss"]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
 def test_more_local_steps_end_at_the_known_wrong_point(weighting: str) -> None:
@@ -471,6 +477,7 @@ class ByNature(Partition):
         return table.ids
 
 
+@pytest.mark.repeats
 @needs_xai
 def test_pooled_logistic_regression_on_adult_is_as_good_as_known() -> None:
     data = Adult().load()
@@ -503,6 +510,7 @@ def test_another_table_is_refused(source: Any, tmp_path: Path, monkeypatch: pyte
 # ---- from the command line -----------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     "overrides",
     [

@@ -56,6 +56,7 @@ def gradients(module: nn.Module) -> list[Any]:
     return [each.grad for each in module.parameters()]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("way", WAYS)
 def test_a_copy_uses_its_own_layers(way: str) -> None:
     original = Net(WAYS[way])
@@ -96,6 +97,7 @@ def test_hooks_of_a_copy_record_its_values_under_the_users_layers(make: Any) -> 
     )
 
 
+@pytest.mark.repeats
 def test_a_run_records_in_the_variables_of_the_script() -> None:
     net, kept, given = Net(), [], []
     layer, experiment = net.head, SimpleNamespace(calls={net.head: 0})

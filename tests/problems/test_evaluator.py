@@ -39,6 +39,7 @@ def strided() -> nn.Module:
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(125, 3))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("model", "kernel"), [(Cnn(), "auto"), (LeNet(), "torch"), (strided, "auto")])
 def test_manual_layers_evaluate_like_the_module(model: Any, kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
     problem = images(model)

@@ -84,6 +84,7 @@ def test_an_unwrapped_model_trains_as_in_a_plain_loop(kind):
     assert not any("transformers" in name for name in run.manifest["own_code"])
 
 
+@pytest.mark.repeats
 def test_adapters_around_a_loaded_model_train_with_its_dropout():
     clients, model = TwoClients("bert"), with_adapters(tiny_model("bert"), "bert")
     as_loaded = hashes(clients.run(model))

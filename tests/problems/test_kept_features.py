@@ -124,6 +124,7 @@ def convolved(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", KEPT)
 def test_each_example_passes_the_backbone_once(
@@ -137,6 +138,7 @@ def test_each_example_passes_the_backbone_once(
     assert_as_without(KEPT[name], run)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", NOT_KEPT)
 def test_features_that_may_change_are_not_kept(reason: str) -> None:
@@ -153,6 +155,7 @@ class Scaled(Net):
         return self.head(self.body(SETTINGS["scale"] * x))
 
 
+@pytest.mark.repeats
 def test_features_follow_a_global_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     def observer(sim: Any) -> None:
         monkeypatch.setitem(SETTINGS, "scale", 1.0 + sim.round % 2)

@@ -85,6 +85,7 @@ def test_balanced_weights_find_the_class_that_was_never_predicted(loss: str) -> 
     assert plots.calibration(balanced).lines[-1].get_xydata() == pytest.approx(np.c_[predicted, observed], abs=1e-6)
 
 
+@pytest.mark.repeats
 def test_privacy_does_not_cover_the_counts_of_classes() -> None:
     run = run_of(problem_of(class_weights="balanced"), rounds=1, privacy=fedsim.ExampleNoise())
     assert "pooled class weights" in run.guarantee.not_covered
@@ -130,6 +131,7 @@ def test_wrong_settings_are_named(settings) -> None:
         problem_of(**settings).prepare(2, Randomness(0))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("share", "warns"), [(0.38, False), (0.3, True)])
 def test_class_weights_are_advised_only_for_imbalanced_data(share: float, warns: bool, caplog) -> None:
     x, y = np.zeros((400, 2)), (np.arange(400) < 400 * share).astype(int)

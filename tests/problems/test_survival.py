@@ -273,6 +273,7 @@ def test_what_needs_single_examples_takes_the_discrete_hazard(setting: str, caps
     assert main(["run", *TABLE.split(), setting, remedy]) == 0
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("loss", ["cox", "discrete_hazard"])
 def test_clients_of_unequal_size_make_the_steps_of_plain_torch(loss: str) -> None:

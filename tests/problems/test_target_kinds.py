@@ -116,6 +116,7 @@ def lazy():
     return fedsim.Dataset.from_examples(examples[:200], examples[200:], targets="soft")
 
 
+@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("data", "model", "loss"),
     [

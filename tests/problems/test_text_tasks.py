@@ -270,6 +270,7 @@ def test_a_long_prompt_loses_its_beginning_and_not_its_answer():
     assert collate.cut({"prompt": "a " * 9, "answer": "no " * 9})[0] == spelled("a a a no no no")
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("suffix", ["csv", "parquet", "jsonl"])
 def test_chats_and_tags_are_read_from_any_table(suffix, tmp_path):
     frame, path = rows(), tmp_path / f"rows.{suffix}"
@@ -347,6 +348,7 @@ def test_texts_for_a_model_without_a_tokenizer_get_a_remedy(tmp_path):
         problem.prepare(2, Randomness(0))
 
 
+@pytest.mark.repeats
 def test_rows_without_an_answer_are_rejected_or_left_out(tmp_path):
     frame, path = rows(), Path(tmp_path, "rows.jsonl")
     frame.loc[2, "answer"] = ""

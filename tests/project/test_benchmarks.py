@@ -63,6 +63,7 @@ def our_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
 # ---- the same work -------------------------------------------------------------------------------
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in WORKLOADS if name not in ("W1b", "W1c", "W2b")])
 def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, tmp_path: Path) -> None:
@@ -424,6 +425,7 @@ def test_each_row_keeps_its_machine(tmp_path: Path) -> None:
     assert measured_on("C", "w") == ["Machine: C."]
 
 
+@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("method", clipped_steps.METHODS)
 def test_the_loop_with_clipping_trains_the_same_model(method: str) -> None:
     torch.manual_seed(0)

@@ -62,6 +62,7 @@ def plain_loop(name, rounds):
     return x / w
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("case", ["online", "offline", "sparse", "online only"])
 def test_an_example_equals_a_plain_loop(guide, name, case, monkeypatch, caplog):
@@ -103,6 +104,7 @@ def test_the_error_of_push_sum_falls_with_the_learning_rate(guide):
     assert small < 0.1
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("more", [unreliable, lambda: {"compression": TopK(share=0.4)}])
 @pytest.mark.sample(2)
@@ -141,6 +143,7 @@ class Arrows(fedsim.Topology):
         return PUSH > 0
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("graph", [nx.DiGraph(EDGES), PUSH > 0, Arrows()])
 def test_a_directed_graph_gets_equal_shares(guide, graph, caplog):
     method = guide["PushSum"](LOCAL, graph)

@@ -48,6 +48,7 @@ def test_every_study_has_its_command() -> None:
     assert set(commands) == set(MEASURES) == {path.stem for path in FOLDER.glob("*.yaml")}
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", REPORTED)
 def test_all_seeds_have_run_the_best_settings_of_equal_grids(name: str) -> None:
     study, final, tried = study_of(name), *(pd.read_csv(FOLDER / f"{name}{end}.csv") for end in ("", "_tuning"))

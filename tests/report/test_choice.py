@@ -49,6 +49,7 @@ def test_the_mean_validation_value_over_seeds_decides(tmp_path: Path) -> None:
     assert chosen(candidates, Criterion("val_accuracy", larger_is_better=False))[0] == {"lr": 1}
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("best", "other", "side"),
     [(1, 2, "smaller"), (2, 1.5, "larger"), (0, 1, None), (True, False, None), ("a", "b", None), (5, None, None)],

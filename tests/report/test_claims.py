@@ -30,6 +30,7 @@ def test_effects_and_intervals_are_those_of_scipy():
     assert (ratio.outcome, difference.outcome) == ("confirmed", "contradicted")
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("seeds", [2, 5])
 @pytest.mark.parametrize("kind", ["normal", "log-normal", "misses", "rounds"])
 def test_equal_methods_are_rarely_confirmed(kind, seeds):
@@ -136,6 +137,7 @@ def test_a_report_from_python_draws_the_figure_that_its_study_states(tmp_path):
     assert ax.get_ylim() == (0.2, 0.6)
 
 
+@pytest.mark.repeats
 def test_claims_share_their_level_and_need_all_their_comparisons(tmp_path):
     def run(label, seed, value):
         return load(

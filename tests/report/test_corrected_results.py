@@ -33,6 +33,7 @@ def across(run: fedsim.Run, old: str = "0.2.0", new: str = "0.3.0") -> str:
     return "\n".join(correction_warnings({"A": [of(old, run), of(new, run)]}))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("strategy", "waits"), [(FedBuff, True), (FedAsync, False), (FedAvg, False)])
 @pytest.mark.parametrize("keeps", [True, False])
 def test_client_state_was_only_lost_under_a_buffer(strategy: Any, waits: bool, keeps: bool) -> None:
@@ -41,6 +42,7 @@ def test_client_state_was_only_lost_under_a_buffer(strategy: Any, waits: bool, k
     assert ("waited in a buffer" in across(run)) == (waits and keeps)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["peers", "python_peers"])
 def test_the_release_that_began_a_run_counts(name: str) -> None:
     run = fedsim.load(unpacked("0.1.0") / "complete" / name)
@@ -74,6 +76,7 @@ def test_only_the_corrections_of_a_run_are_named(
     assert all(words in line for words, line in zip(expected, lines, strict=True))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["devices", "python_narrow", "busy_server", "energy"])
 def test_times_that_were_right_get_no_warning_about_the_clock(name: str) -> None:
     lines = across(fedsim.load(unpacked("0.3.0") / "complete" / name), "0.3.0", "0.4.0")
@@ -85,6 +88,7 @@ class OwnFedProto(FedProto):
     pass
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("strategy", "models", "is_corrected"),
     [

@@ -54,6 +54,7 @@ def cases(groups):
     return [first, replace(first, value="5", groups=groups | {"slow": groups["fast"], "fast": groups["slow"]})]
 
 
+@pytest.mark.repeats
 def test_the_table_has_the_numbers_of_the_runs_with_the_best_in_bold_and_ties_underlined(cases):
     metric, time = report_of_cases(cases).text("latex").split(r"\end{table*}")[:2]
     ends = {label: 100 * np.array(each) for label, each in ENDS.items()}
@@ -108,6 +109,7 @@ def test_the_values_of_an_ablation_are_tested_against_each_other(groups):
     assert ":vary-time}" in report.text("latex")
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("kind", ["curves", "cost"])
 def test_the_panels_of_one_metric_share_their_y_axis(groups, kind):
     report = report_of_cases([Case(label, groups={"A": groups[label]}) for label in ("slow", "never")])
@@ -209,6 +211,7 @@ def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
     assert ax.texts[-1].get_text() == f"< {stats.gmean(TIMES['slow']) / 100:.2f}\u00d7"
 
 
+@pytest.mark.repeats
 def test_the_metric_is_drawn_against_the_setting_and_against_the_traffic(cases):
     outcomes = report_of_cases(cases)._outcomes
     line = vary_figure(outcomes).axes[0].lines[0]

@@ -160,6 +160,7 @@ def test_target_from_the_data_is_the_largest_multiple_every_group_reaches(tmp_pa
     assert all(summarise(members, aim).time.n for members in groups.values())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     "diverged",
     [
@@ -261,6 +262,7 @@ def test_runs_that_differ_in_seed_place_and_execution_are_one_group(tmp_path: Pa
     assert [(label, len(members)) for label, members in groups_of(tmp_path).items()] == [("fedavg", 2)]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("changed", "label"),
     [
@@ -461,6 +463,7 @@ def sweep(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_csv_and_markdown_say_the_same(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report.main([str(sweep)], format="csv", target=0.8)
@@ -487,6 +490,7 @@ def test_csv_and_markdown_say_the_same(sweep: Path, capsys: pytest.CaptureFixtur
         )  # fmt: skip
 
 
+@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report.main([str(sweep)], format="rich")
@@ -528,6 +532,7 @@ def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.Captu
     assert before == [(out / f"report.{kind}").read_bytes() for kind in ("png", "pdf")]
 
 
+@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_where_files_go_unless_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, two = write_run(tmp_path / "x" / "one"), write_run(tmp_path / "x" / "two", seed=1)
@@ -573,6 +578,7 @@ def test_panels_scale_with_what_they_show(tmp_path: Path) -> None:
         plots.metric_against(groups, "time", "speed", ax)
 
 
+@pytest.mark.repeats
 def test_a_target_in_per_cent_is_a_share_that_is_meant(tmp_path: Path, undrawn: None) -> None:
     shares = write_run(tmp_path / "shares")
     for target, meant in ((70, 0.7), ([0.5, 85.0], 0.85)):

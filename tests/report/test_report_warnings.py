@@ -30,6 +30,7 @@ def classification(**settings):
     return fedsim.Classification(Dataset.from_arrays(x, x[:, :3].argmax(1)), Logistic(), **settings)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("better", ["larger", "smaller"])
 @pytest.mark.parametrize(("target", "client_test"), [(0.2, 0), (None, 0.3)])
@@ -66,6 +67,7 @@ def test_a_sweep_names_what_its_strategies_bring(more, warnings, caplog):
     )
 
 
+@pytest.mark.repeats
 def test_the_summary_and_the_last_line_show_a_divergence():
     for lr, diverges in ((3, True), (0.1, False)):
         run = fedsim.simulate(FedAvg(fedsim.LocalSGD(lr=lr)), fedsim.Quadratic(), stop=fedsim.Stop(rounds=10))

@@ -41,6 +41,7 @@ def sweep(tmp_path_factory):
     return pd.DataFrame(rows)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("value", ["late", "final", "best"])
 def test_the_numbers_are_those_of_pandas(sweep, value):
     table = make_report(sweep["run"]).table(value=value)

@@ -104,6 +104,7 @@ def test_a_tiny_site_has_a_possible_interval_and_does_not_hide_the_gain_of_the_o
     assert sites.frame.query("site == 'tiny'")[["gain_low", "gain_high"]].dropna().to_numpy().tolist() == [[-1, 1]]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("level", [0, 20])
 def test_a_pooled_r2_is_shown_with_that_within_sites_if_their_levels_make_it(level: int) -> None:
     rng, north = np.random.default_rng(0), np.arange(300) % 2
@@ -135,6 +136,7 @@ def test_missing_seeds_are_named(groups, tmp_path) -> None:
     assert "unequal (Alone 1, Together 2)" in verdict
 
 
+@pytest.mark.repeats
 def test_a_name_without_a_font_is_a_number(groups) -> None:
     sites = report_of(groups).sites
     (table,) = sites.tables

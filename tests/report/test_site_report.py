@@ -81,6 +81,7 @@ def test_a_rare_class_is_not_rounded_away() -> None:
     assert _shares_text({"no": 0.9983, "fraud": 0.0017}) == "fraud: 0.17%"
 
 
+@pytest.mark.repeats
 def test_the_interval_covers_seeds_and_rows(hospitals) -> None:
     test, groups = hospitals
     frame = report_of(groups).sites.frame.set_index(["site", "group"])

@@ -145,6 +145,7 @@ CASES = [
 ]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(8)
 @pytest.mark.parametrize(("label", "make"), CASES, ids=[f"{index} {each[0]}" for index, each in enumerate(CASES)])
 def test_other_arguments_are_another_group_with_a_label(label, make):
@@ -156,6 +157,7 @@ def test_other_arguments_are_another_group_with_a_label(label, make):
         assert label.format(4 - len(members)) in text
 
 
+@pytest.mark.repeats
 def test_equal_arguments_form_one_group_however_they_are_given():
     same = [Own(), Own([1], fedsim.LocalSGD()), Own(value=np.array([1.0]), server=None, server_lr=1.0)]
     rules = [Named(2), Named(1).replace(pull=2.0), Named(pull=2.0, lr=0.1)]
@@ -163,6 +165,7 @@ def test_equal_arguments_form_one_group_however_they_are_given():
         assert len(group([simulate(each, seed) for seed, each in enumerate(strategies)])) == 1
 
 
+@pytest.mark.repeats
 def test_what_follows_from_the_seed_or_from_a_run_is_no_argument():
     class Counting(OwnRule):
         def finish(self, ctx, x):
@@ -197,6 +200,7 @@ def test_runs_without_a_record_keep_their_groups_and_the_hash_is_that_of_the_con
     assert list(group([without_record(second), without_record(third)])) == ["own"]
 
 
+@pytest.mark.repeats
 def test_a_resume_rejects_other_arguments(tmp_path):
     more = {"out": tmp_path, "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     simulate(Listing([50]), **more)
@@ -205,6 +209,7 @@ def test_a_resume_rejects_other_arguments(tmp_path):
     assert simulate(Listing((50,)), rounds=2, resume=True, **more).metrics.equals(simulate(Listing([50]), 0, 2).metrics)
 
 
+@pytest.mark.repeats
 def test_a_long_text_is_not_stored_and_any_argument_is_accepted(tmp_path):
     class Raising:
         def __array__(self):
@@ -223,6 +228,7 @@ class Seeded(FedAvg):
         self._generator = np.random.default_rng(seed)
 
 
+@pytest.mark.repeats
 def test_a_strategy_that_gets_the_seed_of_its_run_is_one_method():
     assert len(group([simulate(Seeded(seed), seed) for seed in (0, 1)])) == 1
     assert len(group([simulate(Seeded(seed + 1), seed) for seed in (0, 1)])) == 2

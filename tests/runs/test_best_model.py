@@ -53,6 +53,7 @@ def models(folder: Path, prefix: str = "") -> dict[str, bytes]:
     }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["batchnorm", "peers", "personal", "asynchronous"])
 def test_the_best_model_is_the_final_model_of_a_run_that_ends_in_the_best_round(kind: str, tmp_path: Path) -> None:
@@ -86,6 +87,7 @@ def test_the_best_models_survive_a_resume_on_the_disk(tmp_path: Path) -> None:
     assert models(out, "best_") == models(tmp_path / "whole", "best_") != models(out)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("resumed", [False, True])
 def test_patience_counts_new_models_only(tmp_path: Path, resumed: bool) -> None:
     def run(**more: Any) -> fedsim.Run:
@@ -104,6 +106,7 @@ def test_patience_alone_ends_a_run_whose_model_never_changes(monkeypatch: pytest
         assert (summary["stopped"], summary["round"]) == expected
 
 
+@pytest.mark.repeats
 def test_test_data_never_decide(tmp_path: Path) -> None:
     class ByTest(fedsim.Classification):
         target_metric = ("accuracy", "above")
@@ -126,6 +129,7 @@ def test_a_patience_that_cannot_work_is_rejected(words: str, capsys: pytest.Capt
     assert capsys.readouterr().err.startswith(f"fedsim: {words.split()[0]}: ")
 
 
+@pytest.mark.repeats
 def test_epsilon_does_not_cover_a_choice_by_examples_of_clients(caplog: pytest.LogCaptureFixture) -> None:
     more = {"stop": fedsim.Stop(rounds=2, patience=5), "privacy": GaussianNoise(noise_by="client")}
     at_server = simulate("plain", None, **more)
@@ -137,6 +141,7 @@ def test_epsilon_does_not_cover_a_choice_by_examples_of_clients(caplog: pytest.L
     assert "does not cover the choice of the best model" in caplog.text
 
 
+@pytest.mark.repeats
 def test_a_deployment_saves_its_best_model_and_stops_early(tmp_path: Path) -> None:
     run = deployed(grid_of(tmp_path, "rounds=50", "patience=2", "local.lr=0", speeds=(0.25, 0.5, 1.0)))
     assert (run.summary["stopped"], run.summary["round"], run.summary["best"]["round"]) == ("patience", 2, 0)

@@ -91,6 +91,7 @@ def test_the_budget_and_a_resume_change_no_result(name: str, tmp_path: Path) -> 
     assert not (out / "checkpoint").exists()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("before", "after"), [(0, None), (None, 0)])
 def test_a_resumed_run_may_have_another_budget(
@@ -104,6 +105,7 @@ def test_a_resumed_run_may_have_another_budget(
     assert hashes(interrupted(run, tmp_path / "run", lambda sim: sim.updates == 10)) == hashes(RUNS["scaffold"]())
 
 
+@pytest.mark.repeats
 def test_a_run_without_a_directory_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     counts: list[int] = []
@@ -137,6 +139,7 @@ def test_checkpoints_neither_load_nor_contain_the_state(tmp_path: Path, monkeypa
     assert [each[-1].item() for each in budget.loaded(folder.newest()).values()] == [3, 4, 5, 6, 7]
 
 
+@pytest.mark.repeats
 def test_the_older_checkpoint_is_used_if_a_state_is_damaged(tmp_path: Path) -> None:
     out = tmp_path / "run"
     crash(out)
@@ -147,6 +150,7 @@ def test_the_older_checkpoint_is_used_if_a_state_is_damaged(tmp_path: Path) -> N
     assert f"{file.name}: is damaged" in (out / "run.log").read_text()
 
 
+@pytest.mark.repeats
 def test_a_stopped_run_can_be_overwritten(tmp_path: Path) -> None:
     crash(tmp_path / "run")
     RUNS["scaffold"](out=tmp_path / "run", overwrite=True)

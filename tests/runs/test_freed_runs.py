@@ -71,6 +71,7 @@ def test_an_observer_can_keep_the_simulation_and_read_it_later(alive: Alive) -> 
     assert alive() == set()
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("part", ["evaluation", "tasks", "links", "tasks.preparation"])
 def test_an_observer_can_keep_a_part_and_read_it_later(part: str, alive: Alive) -> None:
     kept: list[Any] = []
@@ -84,6 +85,7 @@ def test_an_observer_can_keep_a_part_and_read_it_later(part: str, alive: Alive) 
     assert alive() == set()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [*every_strategy.NAMES, *every_strategy.SMALLEST])
 def test_every_strategy(name: str, alive: Alive) -> None:
@@ -95,6 +97,7 @@ def test_every_strategy(name: str, alive: Alive) -> None:
     assert alive() == set()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "settings",
@@ -130,6 +133,7 @@ def test_a_run_whose_clients_raise(alive: Alive) -> None:
     assert alive() == set()
 
 
+@pytest.mark.repeats
 def test_a_run_that_is_interrupted_rejected_and_resumed(alive: Alive) -> None:
     def interrupt(sim: Simulation) -> None:
         if sim.updates:

@@ -140,6 +140,7 @@ REPEATED = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.usefixtures("signals")
 @pytest.mark.parametrize("name", SAVED | REPEATED)
 def test_a_resumed_run_equals_the_whole_one(name, tmp_path):
@@ -184,6 +185,7 @@ class Inserting(FedAvg):
         return super().aggregate(fed, replies)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("most", [5, 1000])
 def test_a_run_that_goes_on_with_copies_keeps_the_numbers_of_its_local_rule(most, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(given_objects, "MOST", most)
@@ -212,6 +214,7 @@ COLLECTED = {
 }
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 @pytest.mark.parametrize("program", ["script", "notebook", "script with a file"])
 @pytest.mark.parametrize("name", COLLECTED)
@@ -236,6 +239,7 @@ def test_runs_that_share_their_results_have_each_row_once(name, program, order, 
             assert one == other
 
 
+@pytest.mark.repeats
 def test_a_notebook_loses_only_the_rows_that_a_failed_run_added_after_its_checkpoint(tmp_path):
     rows = []
 

@@ -105,11 +105,13 @@ def limit_disk(monkeypatch: pytest.MonkeyPatch, folder: Path, capacity: float) -
     monkeypatch.setattr(checkpoint, "LARGEST_RESERVE", 10**5)
 
 
+@pytest.mark.repeats
 def test_room_for_two_checkpoints_is_enough(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     limit_disk(monkeypatch, tmp_path, 2.5e6)
     assert simulate(tmp_path / "run").finished
 
 
+@pytest.mark.repeats
 def test_a_checkpoint_stays_if_the_next_one_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         limit_disk(patch, tmp_path, 1.5e6)
@@ -132,6 +134,7 @@ def test_a_damaged_checkpoint_makes_room_and_not_the_good_one(tmp_path: Path, mo
     assert folder.newest() == "older"
 
 
+@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "costs", "gaps", "logged"),
     [
@@ -174,6 +177,7 @@ def test_only_the_default_interval_grows_with_the_usual_duration(
     assert all(logged in line for line in lines)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("name", "words", "expected"),
     [

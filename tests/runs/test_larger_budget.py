@@ -48,6 +48,7 @@ def files(path: str) -> dict[Path, bytes]:
     return {each: each.read_bytes() for each in Path(path).rglob("*") if each.is_file()}
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "budgets", "more"),
@@ -120,6 +121,7 @@ def test_noise_for_an_epsilon_allows_no_more_rounds() -> None:
         simulate(UNIFORM, "run", {"rounds": 4}, privacy=privacy, resume=True)
 
 
+@pytest.mark.repeats
 def test_the_default_rounds_do_not_cut_a_budget_short_silently(caplog: pytest.LogCaptureFixture) -> None:
     assert main([*QUICK, "time_limit=1e6", "local.steps=1", "out=run"]) == 0
     line = fedsim.load("run").summary["cut_short"]
@@ -130,6 +132,7 @@ def test_the_default_rounds_do_not_cut_a_budget_short_silently(caplog: pytest.Lo
     assert not cut_short({"rounds": 100, "updates": 9}, {}, "updates")
 
 
+@pytest.mark.repeats
 def test_a_link_to_a_folder_is_a_folder() -> None:
     Path("real").mkdir()
     Path("link").symlink_to("real")

@@ -30,6 +30,7 @@ def simulate(**more: Any) -> fedsim.Run:
     return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=4, cohort=3, **more)
 
 
+@pytest.mark.repeats
 def test_a_resumed_run_has_the_same_hash(tmp_path: Path) -> None:
     def stop(sim: Any) -> None:
         if sim.version >= 3:
@@ -50,6 +51,7 @@ def test_ray_gives_the_same_hash() -> None:
     assert simulate(pool=RayPool(2)).manifest["model_sha256"] == simulate().manifest["model_sha256"]
 
 
+@pytest.mark.repeats
 def test_the_example_in_the_docs_learns(capsys: pytest.CaptureFixture[str]) -> None:
     code = manual.snippet_with("def collate", "docs/how-to/images.md").text
     with torch.random.fork_rng():

@@ -48,6 +48,7 @@ def run(*words):
     return Assembly(*composed(*words)).run()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("group", FILES)
 def test_a_rewritten_file_is_named(group, capsys):
@@ -65,10 +66,12 @@ def test_a_rewritten_file_is_named(group, capsys):
         assert "the content of input.csv" in line
 
 
+@pytest.mark.repeats
 def test_a_partition_may_be_written_for_each_seed():
     assert not origin_warnings({"a": [run(*written("partition", seed), f"seed={seed}") for seed in (1, 2)]})
 
 
+@pytest.mark.repeats
 def test_a_rewritten_initial_model_is_named():
     words = written("partition", 1)
     run(*words, "out=start")
@@ -79,6 +82,7 @@ def test_a_rewritten_initial_model_is_named():
     assert changed_files(*settings, old.manifest) == ["start/model.safetensors"]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("path", [FILE, str(FILE)])
 def test_the_path_of_an_own_class_counts(path):
     class Mine(fedsim.Ring):

@@ -92,6 +92,7 @@ def test_rows_in_any_order_give_the_reported_metrics_without_the_data(settings: 
     assert repr(run).startswith("<Run fed")
 
 
+@pytest.mark.repeats
 def test_numbers_and_several_labels() -> None:
     run = trained(
         "data=table data.path=rows data.scaling=features data.features=[age] data.label=old problem=regression"
@@ -132,6 +133,7 @@ def test_the_command_keeps_text_as_text_and_files_of_the_user(capsys: pytest.Cap
     assert main(["predict", "run", "rows/test.csv"]) == 2
 
 
+@pytest.mark.repeats
 def test_personal_models_are_chosen_by_client() -> None:
     personal = "problem.private=head problem.client_test=0.2 checkpoint.own_models=true"
     run = trained(f"{TABLE} data.client=site partition=natural model.hidden=4 {personal}")
@@ -166,6 +168,7 @@ def test_a_name_that_is_a_number_never_gets_the_model_of_another_client(names: A
         assert run.predict(TEST, client=1).equals(run.predict(TEST, client=drawn[1]))
 
 
+@pytest.mark.repeats
 def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
     first = trained(TABLE)
     TEST[TEST["colour"] == "red"].assign(age=TEST["age"] + 9).to_csv("rows/train.csv", index=False)
@@ -202,6 +205,7 @@ def test_images(settings: str) -> None:
     assert len(run.predict(Image.new("L", (50, 20)))) == 1
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("x", [PIXELS[..., 0], PIXELS / 255, PIXELS.reshape(20, -1)], ids=["grey", "floats", "rows"])
 def test_arrays(x: np.ndarray) -> None:
     y = np.arange(20) % 2
@@ -260,6 +264,7 @@ def test_lazy_examples_of_different_lengths() -> None:
         check_classes(run.predict(inputs), np.arange(7) % 2, run.summary["metrics"])
 
 
+@pytest.mark.repeats
 def test_code_of_a_stranger_needs_trust(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     code = "import pathlib, torch\npathlib.Path('imported').touch()\ndef make():\n    return torch.nn.Linear(4, 3)\n"
     Path("named_by_a_run.py").write_text(code)
@@ -283,6 +288,7 @@ def test_code_of_a_stranger_needs_trust(monkeypatch: pytest.MonkeyPatch, capsys:
     del sys.modules["named_by_a_run"]
 
 
+@pytest.mark.repeats
 def test_a_run_is_resumed_with_the_encoding_that_it_began_with() -> None:
     def stop(sim: Any) -> None:
         if sim.round:

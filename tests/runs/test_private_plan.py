@@ -33,6 +33,7 @@ def private(strategy, rounds=4, cohort=2, updates=None, tasks=None, time_limit=N
     )
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("strategy", "settings", "tasks"),
     [
@@ -55,6 +56,7 @@ def test_a_known_plan_is_spent_at_the_end_of_the_run(strategy, settings, tasks, 
     assert "privacy.epsilon=3" not in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [lambda: FedCompass(FREE, 2, 6), lambda: AfaCd(FREE, max_steps=6)])
 def test_the_noise_suits_the_longest_tasks_of_a_strategy_that_chooses_them(strategy, caplog):
     done, longest = private(strategy()), private(FedAvg(FREE.replace(steps=6)))
@@ -73,6 +75,7 @@ class Described(Twice):
         return super().planned_workload(*run)._replace(longest_task=self.jobs["train"].replace(steps=4))
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("strategy", "settings", "warning"),
     [

@@ -13,6 +13,7 @@ from fedsim.runs.monitoring import tracking as progress
 from fedsim.strategies.fedavg import FedAvg
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("limits", "share"),
     [

@@ -86,6 +86,7 @@ def test_the_object_of_every_choice_has_the_settings_of_its_configuration(group)
     assert checked
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("seeds", "values", "expected", "named"),
     [
@@ -104,6 +105,7 @@ def test_evidence_divides_runs_unless_it_differs_with_each_seed(seeds, values, e
     assert [f"differ in {named}" in line for line in lines] == wanted
 
 
+@pytest.mark.repeats
 def test_results_that_a_program_collects_divide_no_runs():
     rounds, results, runs = [], {}, []
     assert grouped([simulate(Filling(rounds), seed) for seed in range(3)]) == ({"filling": [0, 1, 2]}, [])
@@ -121,6 +123,7 @@ def test_what_a_constructor_passes_to_fedsim_is_a_setting():
         assert list(grouped(runs)[0]) == [f"{key.removeprefix('strategy.')}={value}" for value in (0.01, 0.02)]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("kind", [FedAvg, Scaffold, Keeping])
 def test_a_rule_that_is_changed_after_the_constructor_has_the_new_setting(kind):
     strategy = kind()
@@ -144,17 +147,20 @@ def test_a_name_with_one_seed_twice_is_divided_by_settings():
     assert "same seed" in line
 
 
+@pytest.mark.repeats
 def test_a_time_stamp_that_two_methods_share_divides_neither():
     runs = [simulate(Keeping(Namespace(time=(at + 1) // 2, mode=at // 2)), at % 2) for at in range(4)]
     assert grouped(runs)[0] == {"args.mode=0": [0, 1], "args.mode=1": [0, 1]}
 
 
+@pytest.mark.repeats
 def test_runs_with_a_config_of_their_program_keep_their_seeds_and_join_old_runs():
     runs = [stored_runs.simulate("python_scaffold", seed=seed, config={"note": "x"}) for seed in (1, 2)]
     assert grouped(runs) == ({"scaffold": [1, 2]}, [])
     assert grouped([*runs, unpacked("0.5.0") / "complete/python_scaffold"])[0] == {"scaffold": [1, 2, 0]}
 
 
+@pytest.mark.repeats
 def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tmp_path, caplog):
     first = simulate(Keeping(Namespace(mu=1)), out=tmp_path, **KEPT)
     resume = functools.partial(simulate, out=tmp_path, resume=True, **KEPT)
@@ -167,6 +173,7 @@ def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tm
     assert allowed.manifest["changed_on_resume"] == ["strategy.rate=0.1, not 0.2"]
 
 
+@pytest.mark.repeats
 def test_a_notebook_resumes_with_the_list_that_the_run_has_filled(tmp_path):
     seen = []
     for rounds in (2, 3, 5):
@@ -184,6 +191,7 @@ def test_evidence_is_read_within_a_bound():
     assert 200 <= len(found) == len(set(found.values())) <= MOST
 
 
+@pytest.mark.repeats
 def test_new_seeds_join_the_runs_of_0_5_that_have_their_arguments():
     calls = [(0.25, [4]), (0.25, [5]), (0.5, [4])]
     runs = [
@@ -211,6 +219,7 @@ def test_the_constructor_of_a_user_is_left_as_it_is():
         fedsim.Mean(1)
 
 
+@pytest.mark.repeats
 def test_an_own_class_in_a_choice_need_not_take_the_defaults_of_the_choice(tmp_path, capsys):
     words = [*WORDS, f"compute._target_={__name__}.Instant", f"out={tmp_path}"]
     assert main([*words, "compute.sigma=0.123"]) == 2

@@ -116,6 +116,7 @@ def resume(name: str) -> fedsim.Run:
     return fedsim.load(stopped)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("release", "name"), stored(slow=False), indirect=["release"])
 def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> None:
@@ -209,6 +210,7 @@ def test_a_stopped_run_keeps_its_clock_and_a_new_one_is_corrected(release: Path,
     assert ("the server's step" if name == "deadline" else "FLOPs") in line
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("release", RELEASES[2:], indirect=True, ids=lambda path: path.name)
 @pytest.mark.parametrize("name", ["buffered", "python_fedbuff"])
 def test_a_new_run_has_the_hashes_of_the_release(release: Path, name: str) -> None:
@@ -216,6 +218,7 @@ def test_a_new_run_has_the_hashes_of_the_release(release: Path, name: str) -> No
     assert_ends_as_in_its_release(run, complete)
 
 
+@pytest.mark.repeats_except(1)
 def test_all_runs_open_whole(release: Path) -> None:
     for name in names_in(release):
         run, stopped = fedsim.load(f"complete/{name}"), fedsim.load(f"stopped/{name}")
@@ -279,6 +282,7 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
         assert_ends_as_in_its_release(fedsim.load(twin), fedsim.load(path.parent))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)
 def test_every_setting_that_a_class_has_gained_has_an_implied_value(folder: Path) -> None:

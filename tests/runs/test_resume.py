@@ -190,6 +190,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
     return out, len(instants)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("at", ["begin", "early", "middle", "last but one", "end"])
 def test_all_types_of_state_are_saved(at: str, whole: tuple[Path, int], tmp_path: Path) -> None:
@@ -208,6 +209,7 @@ def test_all_types_of_state_are_saved(at: str, whole: tuple[Path, int], tmp_path
     assert_same(tmp_path / "run", out)
 
 
+@pytest.mark.repeats
 def test_the_last_two_checkpoints_are_kept_until_the_run_is_complete(tmp_path: Path) -> None:
     seen = []
 
@@ -220,6 +222,7 @@ def test_the_last_two_checkpoints_are_kept_until_the_run_is_complete(tmp_path: P
     assert not (tmp_path / "run/checkpoint").exists()
 
 
+@pytest.mark.repeats
 def test_the_older_checkpoint_replaces_a_damaged_one(
     whole: tuple[Path, int], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -233,6 +236,7 @@ def test_the_older_checkpoint_replaces_a_damaged_one(
     assert_same(tmp_path / "run", whole[0])
 
 
+@pytest.mark.repeats
 def test_without_a_readable_checkpoint_nothing_is_changed(tmp_path: Path) -> None:
     with pytest.raises(StoppedError):
         everything(tmp_path / "run", observer=StopAfter(60))
@@ -298,6 +302,7 @@ def test_other_versions_or_code_need_a_flag(tmp_path: Path) -> None:
     assert run.manifest["versions"]["torch"] == torch.__version__
 
 
+@pytest.mark.repeats
 def test_another_configuration_is_rejected(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
     with pytest.raises(fedsim.ConfigError, match="another configuration"):
@@ -306,6 +311,7 @@ def test_another_configuration_is_rejected(tmp_path: Path) -> None:
     assert config_sha256({"seed": 1}) != config_sha256({"seed": 2})
 
 
+@pytest.mark.repeats
 def test_a_directory_in_use_is_rejected(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
     from fedsim.runs.storage.directory import RunDirectory
@@ -322,6 +328,7 @@ def test_a_directory_in_use_is_rejected(tmp_path: Path) -> None:
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "strategy=fedbuff", "checkpoint.seconds=null"]
 
 
+@pytest.mark.repeats
 def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["run", *QUICK, "rounds=60", "out=whole"]) == 0
@@ -358,6 +365,7 @@ def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "complete already" in capsys.readouterr().out
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_repeated_sigterm_and_sighup_save_the_run(
@@ -378,6 +386,7 @@ def test_repeated_sigterm_and_sighup_save_the_run(
     assert_same(tmp_path / "run", whole[0])
 
 
+@pytest.mark.repeats
 def test_a_second_ctrl_c_stops_immediately(tmp_path: Path) -> None:
     def stop(sim: Any) -> None:
         if sim.updates == 20:
@@ -390,6 +399,7 @@ def test_a_second_ctrl_c_stops_immediately(tmp_path: Path) -> None:
     assert not isinstance(caught.value, Interrupted)
 
 
+@pytest.mark.repeats
 def test_an_ignored_sighup_stays_ignored(whole: tuple[Path, int], tmp_path: Path, signals: None) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
     everything(tmp_path / "run", observer=lambda sim: os.kill(os.getpid(), signal.SIGHUP))
@@ -399,6 +409,7 @@ def test_an_ignored_sighup_stays_ignored(whole: tuple[Path, int], tmp_path: Path
 # ---- damaged directories -----------------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 def test_a_run_completed_meanwhile_is_not_resumed(
     whole: tuple[Path, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -425,6 +436,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("case", DAMAGES)
 def test_damage_is_reported_in_one_line(case: str, tmp_path: Path) -> None:
@@ -500,6 +512,7 @@ def test_a_helper_beside_the_strategy_is_part_of_the_code(tmp_path: Path, monkey
         sys.modules.pop(name, None)
 
 
+@pytest.mark.repeats
 def test_nested_arguments_are_part_of_the_identity(tmp_path: Path) -> None:
     from fedsim.data import Dirichlet
     from fedsim.strategies.fedasync import FedAsync

@@ -66,6 +66,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     return Disk(tmp_path, monkeypatch)
 
 
+@pytest.mark.repeats
 def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path: Path, disk: Disk) -> None:
     simulate(tmp_path / "old")
     before = contents(tmp_path)
@@ -80,6 +81,7 @@ def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path
     assert hashes(run) == hashes(simulate(tmp_path / "new", seed=1))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("flush_seconds", [0.0, 1e9])
 @pytest.mark.parametrize("at", [2, 5])
@@ -109,6 +111,7 @@ def test_a_run_is_saved_completely_when_the_disk_becomes_full(
     assert len(instants[0]) - len(instants[1]) - len(instants[2]) == 1
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("keep_final", [False, True])
 @pytest.mark.parametrize("is_reserve_taken", [False, True])
@@ -165,6 +168,7 @@ def stopped(out: Path, at: int = 9) -> None:
         simulate(out, rounds=20, observer=stop)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["events.parquet", "checkpoint", "run.log", "config.yaml", ".fedsim-run"])
 def test_a_run_is_not_resumed_through_a_link(tmp_path: Path, name: str) -> None:
@@ -181,6 +185,7 @@ def test_a_run_is_not_resumed_through_a_link(tmp_path: Path, name: str) -> None:
     assert contents(tmp_path) == before
 
 
+@pytest.mark.repeats
 def test_a_resumed_run_changes_no_hard_links_and_deletes_only_its_own_files(tmp_path: Path) -> None:
     stopped(tmp_path / "run")
     (tmp_path / "profile").hardlink_to(tmp_path / "run/run.log")
@@ -197,6 +202,7 @@ def test_a_resumed_run_changes_no_hard_links_and_deletes_only_its_own_files(tmp_
 # ---- locks, and where the directory is -----------------------------------------------------------
 
 
+@pytest.mark.repeats
 def test_a_file_system_without_locks_causes_one_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -213,6 +219,7 @@ def test_a_file_system_without_locks_causes_one_warning(
     ]
 
 
+@pytest.mark.repeats
 def test_a_run_that_changes_the_working_directory_keeps_its_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,6 +234,7 @@ def test_a_run_that_changes_the_working_directory_keeps_its_records(
 # ---- what report and plot write ------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "name"),

@@ -122,6 +122,7 @@ def test_rows_keep_their_run_if_another_is_left_out(folder, tmp_path):
         pd.testing.assert_frame_equal(rows[key][run.events.columns].reset_index(drop=True), run.events)
 
 
+@pytest.mark.repeats
 def test_it_is_a_list_whose_tables_follow_changes_and_are_lazy(folder, tmp_path):
     runs = fedsim.load(shutil.copytree(folder, tmp_path / "copy"))
     shutil.rmtree(runs[0].path / "events.parquet")

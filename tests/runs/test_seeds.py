@@ -90,6 +90,7 @@ def seeds(runs):
     return sorted(sorted(run.seed for run in each) for each in as_groups(runs, lambda _: None).values())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("form", FORMS)
 def test_a_partition_for_each_seed_gives_one_group_for_each_method(form):
     runs = [simulate(FORMS[form](seed), seed, lr) for lr, seed in ((0.1, 1), (0.1, 2), (0.2, 2))]
@@ -103,6 +104,7 @@ def test_a_partition_for_each_seed_gives_one_group_for_each_method(form):
     assert not any("one for each seed" in label for label in as_groups(mixed))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("form", ["indices", "files"])
 def test_partitions_stay_apart_if_a_seed_or_a_partition_repeats(form):
     first, same_seed, other, same = (simulate(FORMS[form](d), s) for d, s in ((0, 0), (1, 0), (2, 1), (0, 2)))
@@ -144,6 +146,7 @@ class Keeping(FedAvg):
         self.kept = kept
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("old", ["python_scaffold", "scaffold"])
 def test_an_old_run_changes_no_group_of_new_runs(old):
     methods = [Keeping(torch.nn.Linear(2, 2)) for _ in range(2)]
@@ -153,6 +156,7 @@ def test_an_old_run_changes_no_group_of_new_runs(old):
     assert seeds([*runs, unpacked("0.5.0") / "complete" / old]) == [[0], [1, 2], [3, 4], [5]]
 
 
+@pytest.mark.repeats
 def test_an_old_run_is_no_seed_of_runs_with_a_fixed_partition(monkeypatch):
     monkeypatch.chdir(unpacked("0.5.0"))
     runs = []

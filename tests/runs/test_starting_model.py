@@ -25,6 +25,7 @@ def before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return Path("before/model.safetensors")
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff", "scaffold", "dfedavg"])
 def test_a_run_starts_where_the_other_ended(before: Path, strategy: str) -> None:
@@ -34,6 +35,7 @@ def test_a_run_starts_where_the_other_ended(before: Path, strategy: str) -> None
     assert first.manifest["initial_sha256"] == last.manifest["model_sha256"]
 
 
+@pytest.mark.repeats
 def test_a_deployment_sends_the_model_to_its_nodes(tmp_path: Path) -> None:
     model = {"x": torch.arange(20, dtype=torch.float64)}
     save_file(model, tmp_path / "model.safetensors")

@@ -58,6 +58,7 @@ def change_identity(path: Path, **entries: object) -> None:
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("group", "name"), [*dict(sorted(LATER_CHOICES)).items(), ("strategy", "other")])
 def test_a_study_needs_trust_for_a_file_of_the_folder(
@@ -76,6 +77,7 @@ def test_so_does_a_choice_that_another_one_brings() -> None:
     assert main(["run", "experiment=finetune"]) == main(["run", "-m", "experiment=finetune", "seed=0,1"]) == 2
 
 
+@pytest.mark.repeats
 def test_a_class_on_the_command_line_needs_trust_before_it_is_imported() -> None:
     with pytest.raises(fedsim.ConfigError, match=r"its model is not part of fedsim \(theirs\.Thing\)"):
         fedsim.compare(study(), "model._target_=theirs.Thing", "model.width=2")

@@ -59,6 +59,7 @@ def unused(caplog):
     return [line for line in caplog.messages if "has no effect" in line]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(6)
 @pytest.mark.parametrize("words", SAME)
 def test_python_warns_where_the_command_line_refuses(words, caplog):
@@ -70,6 +71,7 @@ def test_python_warns_where_the_command_line_refuses(words, caplog):
     assert list(map(without_value, unused(caplog))) == [without_value(str(refusal.value))]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff, FedADMM, DPSGD, FedAU])
 @pytest.mark.parametrize("problem", [fedsim.Quadratic, fedsim.ScheduleOnly])
 def test_defaults_get_no_warning(strategy, problem, caplog):
@@ -77,6 +79,7 @@ def test_defaults_get_no_warning(strategy, problem, caplog):
     assert unused(caplog) == []
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedau", "dpsgd", "rerce_clu"])
 def test_an_unused_cohort_gets_a_warning_and_changes_nothing(name, tmp_path, caplog):

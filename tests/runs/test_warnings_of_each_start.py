@@ -93,6 +93,7 @@ def check_two_cells(start, tmp_path, capsys, monkeypatch):
         assert log.read_text().index("an early doubt") < log.read_text().index("run begins")
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("start", [run, resume, deploy, as_strategy, pytest.param(member, marks=pytest.mark.slow)])
 def test_each_cell_and_each_log_get_each_warning_once(start, tmp_path, capsys, monkeypatch):
     check_two_cells(start, tmp_path, capsys, monkeypatch)
@@ -111,6 +112,7 @@ def test_a_second_outage_is_printed_too(capsys, monkeypatch):
     assert len(capsys.readouterr().err.splitlines()) == 4
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("command", ["run", "deploy --local 3", pytest.param("run -m", marks=pytest.mark.slow)])
 def test_the_log_has_the_warnings_from_the_composition_of_the_settings(command, tmp_path, monkeypatch):
     def run_locally(launch, run_config, out):

@@ -61,6 +61,7 @@ def test_a_running_task_counts_in_part():
     assert run.metrics.joules.iloc[-1] == pytest.approx(0.21 * WIFI[0] + 3.2 * WIFI[1] + 0.5 * 2)
 
 
+@pytest.mark.repeats
 def test_lte_stays_awake_between_near_transfers_and_wakes_for_far_ones():
     def waking(seconds):
         devices, stop = {"compute": ConstantCompute(seconds / 10)}, fedsim.Stop(rounds=1)
@@ -113,6 +114,7 @@ def rough_devices(on_offline="pause"):
     }
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("on_offline", ["pause", "lose"])
 def test_joules_are_those_of_the_events(on_offline):
     strategy, stop = FedBuff(fedsim.LocalSGD(steps=5), buffer_size=4), fedsim.Stop(time_limit=30)
@@ -124,6 +126,7 @@ def test_joules_are_those_of_the_events(on_offline):
     assert run.metrics.joules.iloc[-1] == run.summary["joules"]
 
 
+@pytest.mark.repeats
 def test_readings_grow_and_change_no_later_one():
     readings = []
     runs = [
@@ -155,6 +158,7 @@ def test_reports_of_losses_count():
     assert run.clients.joules[client] == pytest.approx(radio + moved + 3 * (up.sent - down.arrived))
 
 
+@pytest.mark.repeats
 def test_a_budget_ends_the_run_and_a_larger_one_continues_with_the_same_bits(tmp_path):
     def run(joules, **more):
         strategy, costs = FedBuff(fedsim.LocalSGD(steps=5), buffer_size=4), Energy(3, radio="lte")
@@ -266,6 +270,7 @@ def test_a_report_has_joules_to_the_target_and_the_share_wasted():
     assert "energy to target [J]" in report.text("markdown")
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("pause", "wakes"), [(0.5, 1), (20, 2)])
 def test_the_radio_of_a_paused_download_waits_or_wakes_again(pause, wakes):
     def joules(wake):

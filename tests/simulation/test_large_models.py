@@ -117,6 +117,7 @@ def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: C
     torch.testing.assert_close(running.model, whole.model, rtol=0, atol=tolerance)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["late", "dropouts", "samples", "private", "fedadmm"])
 def test_groups_and_a_resume_within_a_sum_change_no_bit(
@@ -140,6 +141,7 @@ def test_ray_changes_no_bit(enlarge: Callable[[], None]) -> None:
         assert hashes(RUNS[name](pool=RayPool(1))) == hashes(RUNS[name]())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("make", [FedAvg, FedBuff, Scaffold, FedADMM])
 def test_updates_are_freed_as_they_arrive(make: Any, enlarge: Callable[[], None]) -> None:
     updates: list[weakref.ref[Tensor]] = []
@@ -228,6 +230,7 @@ def assigned() -> FedAvg:
     return strategy
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "run",

@@ -25,6 +25,7 @@ def sizes(run):
     return run.events.query("outcome == 'applied'").groupby("dispatched").size().tolist()
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("round", [{}, {"deadline": 1000}, {"sampling": "binomial"}, {"sampling": "online"}])
 def test_a_round_uses_all_clients_that_it_has_asked(round, is_large, monkeypatch):
@@ -74,6 +75,7 @@ class AsDrawn(FedAvg):
         return super().dispatch(fed, clients)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("more", [{"noise_by": "client"}, {"noise_by": "server", "correlation": 0.5}])
 def test_own_clients_do_not_exceed_the_target_epsilon(more):
     privacy = fedsim.GaussianNoise(epsilon=5, **more)
@@ -98,6 +100,7 @@ def test_amplification_needs_the_drawn_clients():
         simulate(strategy, privacy=fedsim.GaussianNoise(noise_by="server"))
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["aggregate", "dispatch", "schedule"])
 def test_the_momentum_has_the_learning_rate_of_its_round(name):
     def method(self, fed, *more):
@@ -130,6 +133,7 @@ class Halved(fedsim.PlainStep):
         return step / 2
 
 
+@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("server", [None, fedsim.Adam(), Halved()])
 @pytest.mark.parametrize("kind", [WithoutServer, AsynchronousWithoutServer, WithCopies, GrowingRounds])
 def test_an_unused_server_optimizer_gets_one_warning(kind, server, caplog):
@@ -138,6 +142,7 @@ def test_an_unused_server_optimizer_gets_one_warning(kind, server, caplog):
     assert caplog.text.count("without calling self.server(step)") == is_unused
 
 
+@pytest.mark.repeats
 def test_a_method_states_its_concurrency():
     class Three(AsynchronousWithoutServer):
         def schedule(self, fed):

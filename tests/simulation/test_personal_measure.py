@@ -33,6 +33,7 @@ def run(method, stop=None, problem=(), **more):
     return fedsim.simulate(METHODS[method](), made, stop=stop, clients=CLIENTS, cohort=2, **more), made
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("method", METHODS)
 def test_the_personal_measure_is_that_of_the_saved_models(method, tmp_path):
     has_own = method not in ("shared", "centralized")
@@ -53,12 +54,14 @@ def test_the_personal_measure_is_that_of_the_saved_models(method, tmp_path):
     assert ("on the test set" in result.describe()) == (method != "private")
 
 
+@pytest.mark.repeats
 def test_private_layers_leave_clients_the_same_examples():
     problems = [run(method, fedsim.Stop(rounds=1))[1] for method in ("shared", "private")]
     for part in ("test", "validation"):
         assert torch.equal(*(each.part_rows(np.arange(CLIENTS), part) for each in problems))
 
 
+@pytest.mark.repeats
 def test_patience_and_the_best_model_follow_the_twin():
     result, _ = run("ditto", fedsim.Stop(rounds=60, patience=1), {"monitor": "personal"})
     values = result.metrics["personal_val_accuracy"].to_numpy()

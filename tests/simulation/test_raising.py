@@ -39,6 +39,7 @@ def test_the_error_names_strategy_rule_client_task_and_step(rule):
     assert "local step 2)" in said
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Raising, Measured])
 def test_dropped_failures_are_lost_before_the_upload_and_change_nothing_else(rule, tmp_path):
     run = raising(rule, "drop", out=tmp_path / "run")
@@ -119,6 +120,7 @@ def test_a_lack_of_memory_ends_the_run_whatever_the_policy():
         raising(finishing(hungry), "drop")
 
 
+@pytest.mark.repeats
 def test_what_a_rule_writes_to_itself_reaches_no_other_task():
     class Counting(fedsim.LocalSGD):
         count = 0

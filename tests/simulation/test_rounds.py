@@ -30,6 +30,7 @@ class Sparse(fedsim.Quadratic):
         self.samples = np.where(np.arange(clients) % 3 == 1, 0, 5)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", QUICK)
 def test_nine_rounds_are_nine_server_steps_or_exchanges_or_cohorts(name: str, tmp_path: Path) -> None:
@@ -56,6 +57,7 @@ def test_nine_rounds_are_nine_server_steps_or_exchanges_or_cohorts(name: str, tm
 SLOT = 1.0
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("make", [FedAvg, FedAU, KnownProbability])
 def test_rates_and_evaluations_follow_the_rounds_whatever_the_cohort(make: Any) -> None:
     """All clients that are online take part, so the cohort must not show in anything."""

@@ -54,12 +54,14 @@ def assert_same(run, other):
     assert run.summary["time"] == other.summary["time"]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", VALUES)
 def test_a_changed_number_acts_like_a_rule_that_was_made_with_it(name, caplog):
     assert_same(run_of(Changing, name), run_of(WithJobs, name))
     assert not caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     "more",
     [
@@ -75,6 +77,7 @@ def test_with_other_features(more):
     assert_same(run_of(Changing, "prox", **more), run_of(WithJobs, "prox", **more))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("replaces", [False, True])
 @pytest.mark.parametrize("name", ["batch_size", "strength"])
 def test_after_a_resume(name, replaces, tmp_path, caplog):
@@ -129,6 +132,7 @@ def test_an_older_node_is_named(tmp_path):
         deployed(grid)
 
 
+@pytest.mark.repeats
 def test_a_node_follows_the_direction(tmp_path):
     run = deployed(grid_of(tmp_path, *IMAGES, "local._target_=support.changing_rules.TwoForms", "local.steps=2"))
     assert run.summary["updates"] == 6
@@ -142,6 +146,7 @@ def test_numbers_that_cannot_be_right_are_rejected():
         simulate(Changing(name="momentum", values=[1.5]))
 
 
+@pytest.mark.repeats
 def test_a_term_that_mixes_clients_is_found_when_it_begins_to_act():
     class Normed(Shrinking):
         def direction(self, ctx, x, batch):
@@ -156,6 +161,7 @@ class Holding(fedsim.LocalSGD):
     mode: str = "a"
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("change", "key"),
     [
@@ -185,6 +191,7 @@ def test_a_number_that_the_rule_lacks_gets_a_warning(caplog):
     assert "local.mu=0.5: has no effect" in caplog.text
 
 
+@pytest.mark.repeats
 def test_fednova_normalises_by_the_numbers_that_its_tasks_had():
     class Briefly(FedNova):
         def aggregate(self, fed, replies):

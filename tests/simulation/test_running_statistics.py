@@ -71,6 +71,7 @@ def test_the_median_takes_the_median_of_statistics(rule: Mean) -> None:
     torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], expected)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: type(rule).__name__)
@@ -81,11 +82,13 @@ def test_one_site_in_other_units_does_not_move_the_statistics(kind: Any, rule: M
     assert (model["0.running_mean"] - 0.5).abs().max() < 0.6
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Mean(), TrimmedMean(0), NormBound(1e9), CentredClipping(1e9)])
 def test_a_rule_that_removes_nothing_gives_the_mean(rule: Mean) -> None:
     torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], variances(BROKEN).mean(dim=0))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [NormBound(), CentredClipping()])
 def test_clipping_does_not_delay_large_statistics(rule: Mean) -> None:
     found = simulate(FedAvg, rule, 100 * X).model["0.running_var"]
@@ -107,6 +110,7 @@ def test_small_shares_add_up_in_bfloat16() -> None:
     assert values.tolist() == pytest.approx([2 - 0.999**500] * 2, rel=2**-8)
 
 
+@pytest.mark.repeats
 def test_a_rule_with_state_resumes_with_the_same_bits(tmp_path: Path) -> None:
     def run(**more: Any) -> fedsim.Run:
         return simulate(FedAvg, CentredClipping(0.1), **more)
@@ -114,6 +118,7 @@ def test_a_rule_with_state_resumes_with_the_same_bits(tmp_path: Path) -> None:
     assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 2)) == hashes(run())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 @pytest.mark.parametrize(
     ("rule", "weighting", "warnings"), [(Median(), "samples", 1), (Median(), "uniform", 0), (Mean(), "samples", 0)]

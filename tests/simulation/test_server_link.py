@@ -41,6 +41,7 @@ def test_equal_uploads_end_together_when_the_link_has_carried_them_all(network):
     assert tasks.up_seconds.tolist() == [8.0] * 100
 
 
+@pytest.mark.repeats
 def test_the_times_of_an_asynchronous_run_are_those_of_exact_fractions():
     network = LognormalNetwork(latency=0.125, server_in=12, server_out=30)
     run = simulate(
@@ -147,6 +148,7 @@ def mixture(name, limit=None, seconds=0.0, stop=None, seed=0, **more):
     )  # fmt: skip
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", MIXTURES)
 def test_a_limit_that_never_binds_changes_nothing(name):
@@ -157,6 +159,7 @@ def test_a_limit_that_never_binds_changes_nothing(name):
         assert limited.metrics.equals(free.metrics)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("seed", "name"), list(enumerate(MIXTURES)))
 def test_no_link_carries_more_than_its_capacity_and_no_byte_is_lost(seed, name):
@@ -180,6 +183,7 @@ def test_no_link_carries_more_than_its_capacity_and_no_byte_is_lost(seed, name):
     assert hashes(run) == hashes(mixture(name, limit, 0.05 * (seed % 2), seed=seed))  # reading the bytes has no effect
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", MIXTURES)
 def test_a_resume_in_the_middle_of_transfers_gives_the_same_bits(name, tmp_path):
@@ -243,6 +247,7 @@ def test_a_deadline_refers_to_the_arrival():
     assert run.metrics.time.iloc[-1] == 4
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("deadline", "times"), [(2, [0, 2, 5.5, 9]), (1, [0, 1, 3.5, 6])])
 def test_a_deadline_begins_when_the_model_is_ready(deadline, times):
     strategy = FedAvg(ONE_STEP, round=fedsim.Round(deadline=deadline))

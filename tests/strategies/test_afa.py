@@ -151,12 +151,14 @@ def test_every_client_weighs_alike_in_afa_cs_and_by_its_arrivals_in_afa_cd() -> 
     assert model(mixed).sum() == pytest.approx(mixed.summary["version"], rel=1e-12)
 
 
+@pytest.mark.repeats
 def test_clients_that_have_not_come_yet_count_as_zero_in_afa_cs() -> None:
     done = run(AfaCs(OneHot(steps=10), 1.0, 1), problem=Untrained(6), stop=fedsim.Stop(time_limit=0.3))
     assert done.summary["version"] == 1  # client 1 after 0.2 s, alone
     np.testing.assert_allclose(model(done), [0, 1 / 6, 0, 0, 0, 0], rtol=1e-15)
 
 
+@pytest.mark.repeats
 def test_of_a_clients_two_results_in_one_step_of_afa_cs_the_later_counts_and_both_are_used() -> None:
     done = run(AfaCs(OneHot(steps=10), 1.0, 2), problem=Untrained(6), stop=fedsim.Stop(time_limit=0.39))
     assert done.summary["version"] == 1  # clients 1 and 4, after 0.2 and 0.37 s
@@ -165,6 +167,7 @@ def test_of_a_clients_two_results_in_one_step_of_afa_cs_the_later_counts_and_bot
     assert twice.events[twice.events.outcome == "applied"].client.tolist() == [1, 4, 1]
 
 
+@pytest.mark.repeats
 def test_twice_the_steps_are_not_twice_the_weight() -> None:
     # Client 0 makes two steps in the time of one, at local rate 1e-6: a mean gradient hardly changes, a sum doubles.
 
@@ -214,6 +217,7 @@ def test_every_number_of_steps_up_to_the_most_is_equally_likely_and_the_clients_
         assert mine[: len(other)] == other[: len(mine)]
 
 
+@pytest.mark.repeats
 def test_a_setting_takes_the_place_of_the_draws() -> None:
     events = run(AfaCs(fedsim.LocalSGD(lr=0.01, steps=[3, 1, 4, 1, 5, 9]), 0.01)).events
     assert events.groupby("client").steps.unique().apply(list).tolist() == [[3], [1], [4], [1], [5], [9]]
@@ -269,6 +273,7 @@ def test_what_makes_no_mean_gradient_is_refused(method: Any) -> None:
             method(**{key: value})
 
 
+@pytest.mark.repeats
 def test_a_run_with_pauses_resumes_to_the_same_bits(tmp_path: Path) -> None:
     def once(**more: Any) -> fedsim.Run:
         return run(AfaCs(pause=1.0), **more)

@@ -95,6 +95,7 @@ def test_a_copy_has_the_same_bits_until_it_is_edited(file, width, copied, caplog
     assert "direction" not in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("file", METHODS)
 @pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
 def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
@@ -102,6 +103,7 @@ def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
     assert "direction" not in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("file", "name"),
     [
@@ -118,6 +120,7 @@ def test_also_with_weight_decay_around_another_rule(file, name, copied):
     assert bits(old) == bits(new)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("width", [SMALL, LARGE])
 @pytest.mark.parametrize("file", ["scaffold_m", "fedadmm"])
 def test_an_edited_direction_wins_over_the_second_form(file, width, copied, caplog):
@@ -127,6 +130,7 @@ def test_an_edited_direction_wins_over_the_second_form(file, width, copied, capl
     assert caplog.text.count("delete as_correction") == bool(instruction_sets())
 
 
+@pytest.mark.repeats
 def test_so_it_does_with_private_examples(copied):
     texts = released("fedadmm"), inspect.getsource(included("fedadmm"))
     modules = [*(copied(each, *METHODS["fedadmm"][1:]) for each in texts), included("fedadmm")]
@@ -136,6 +140,7 @@ def test_so_it_does_with_private_examples(copied):
     assert twice == once != unedited
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "use",
     ["{}.clamp(-1, 1)", "2 * {}", "{}.norm()", "{}.sum()", "{}[:2]", "fed.model - {}", "torch.stack([{}])", "-{}"],

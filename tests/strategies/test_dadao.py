@@ -117,6 +117,7 @@ def test_it_converges_linearly_unless_it_communicates_too_little(
 SMALL = ["problem=quadratic", "clients=5", "rounds=4", "topology=grid"]
 
 
+@pytest.mark.repeats
 def test_it_resumes_to_the_same_bits(tmp_path: Path) -> None:
     def once(out: Path, **more: Any) -> fedsim.Run:
         return run_strategy("dadao", *SMALL, "compute.jitter=0.3", "network=mobile", out=out, **more)
@@ -125,6 +126,7 @@ def test_it_resumes_to_the_same_bits(tmp_path: Path) -> None:
     assert hashes(interrupted(once, tmp_path / "parts", lambda sim: sim.updates == 7)) == hashes(whole)
 
 
+@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(
     ("setting", "line"),
     [

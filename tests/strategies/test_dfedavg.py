@@ -84,6 +84,7 @@ def test_the_mean_is_kept_while_nodes_come_and_go() -> None:
     assert torch.equal(strategy.history[3][2], strategy.history[2][2])  # away from 1.5 s to 4.5 s
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("graph", [Ring(), Grid(), Exponential(), Random(3)], ids=lambda graph: type(graph).__name__)
 def test_sparse_matrices_are_the_same_and_mix_the_same(graph: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,6 +127,7 @@ def test_on_the_full_graph_dfedavg_is_fedavg() -> None:
     torch.testing.assert_close(peers.model["x"], server.model["x"], rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.repeats
 def test_merges_replace_gossip_by_the_mean_in_their_rounds() -> None:
     nodes, eta, bowls = 9, 0.2, Bowls(9)
     local, x = fedsim.LocalSGD(lr=eta, steps=2), bowls.zero
@@ -195,6 +197,7 @@ class EveryThirdRound(fedsim.Peers):
             self.train(fed)
 
 
+@pytest.mark.repeats
 def test_a_subclass_may_skip_gossip_and_mix_by_an_array() -> None:
     def model(strategy: fedsim.Strategy, rounds: int) -> Any:
         return dict(

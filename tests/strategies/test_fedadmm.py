@@ -200,6 +200,7 @@ def test_the_released_rule_stalls_away_from_the_optimum() -> None:
         assert abs(found[-1] - found[-2]) < 2e-3  # it has stopped there
 
 
+@pytest.mark.repeats
 def test_the_released_rule_is_its_code() -> None:
     rho, lr, m = 0.3, 0.1, 20
     run = simulate(released(LocalSGD(lr=lr, steps=3, momentum=0.5), rho, switch_round=10), 20)
@@ -229,6 +230,7 @@ def test_while_all_duals_are_zero_both_are_fedprox_at_twice_the_server_step() ->
 # ---- traffic, passes, other problems -----------------------------------------------------------------
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedADMM, released])
 def test_one_vector_goes_down_and_one_up(method: Any) -> None:
     run = simulate(method(LocalSGD(steps=2)), 5)
@@ -238,6 +240,7 @@ def test_one_vector_goes_down_and_one_up(method: Any) -> None:
     assert (done.up_bytes == 80).all()
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedADMM, released])
 def test_passes_are_drawn_anew_for_every_client_and_round(method: Any) -> None:
     problem = LeastSquares()

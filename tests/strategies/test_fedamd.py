@@ -46,6 +46,7 @@ def test_fedamd_is_that_of_a_second_computation() -> None:
     assert np.abs(x).max() > 0.1
 
 
+@pytest.mark.repeats
 def test_an_anchor_measures_its_whole_gradient_in_mini_batches() -> None:
     """Of unequal numbers of examples, and so with last batches of 1 to 7."""
     strategy, problem = FedAMD(LocalSGD(batch_size=7, steps=2)), small()

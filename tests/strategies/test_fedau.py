@@ -162,6 +162,7 @@ def test_rounds_to_which_nobody_comes_are_counted() -> None:
     assert mean_weights(average_participating(OneHot(steps=1)), Rates(0.3), **alone) == pytest.approx(0.3, abs=0.1)
 
 
+@pytest.mark.repeats
 def test_who_drops_out_has_not_taken_part() -> None:
     """All are there, and every other task is lost: one weighs 2 on average."""
     weights = mean_weights(FedAU(OneHot(steps=1)), None, faults=Faults(0.5), rounds=200)
@@ -270,6 +271,7 @@ def test_everybody_who_is_online_and_idle_is_asked_and_waited_for() -> None:
     assert asked == {0.0: [0, 1], 1.0: [0, 1], 2.0: [0, 1, 2], 3.0: [1, 2], 4.0: [1, 2]}
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("stragglers", ["cancel", "late"])
 def test_a_deadline_leaves_out_who_is_slow_and_fedau_knows(stragglers: str) -> None:
     """Of four clients the slowest never makes it: its weight stays 1, the others' too."""
@@ -282,6 +284,7 @@ def test_a_deadline_leaves_out_who_is_slow_and_fedau_knows(stragglers: str) -> N
     np.testing.assert_allclose(done.model["x"][others], done.summary["version"] / 4, rtol=1e-12)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedAU, average_participating, average_all, KnownProbability])
 def test_one_vector_travels_down_and_one_up(method: Any) -> None:
     events = run(method(ONE_STEP), Rates(*RATES)).events
@@ -305,6 +308,7 @@ KNOWN = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", KNOWN)
 def test_each_clients_share_of_time_is_what_its_model_says(name: str) -> None:
@@ -320,6 +324,7 @@ def test_each_clients_share_of_time_is_what_its_model_says(name: str) -> None:
     assert (online / 12_000).mean() == pytest.approx(model.online_share().mean(), abs=0.03)
 
 
+@pytest.mark.repeats
 def test_where_nobody_knows_the_shares_probabilities_must_be_given() -> None:
     assert Charging().online_share() is None
     presence = Scripted((2.5, 0, False))
@@ -331,6 +336,7 @@ def test_where_nobody_knows_the_shares_probabilities_must_be_given() -> None:
     np.testing.assert_allclose(weights.model["x"], [0.5] * 4, rtol=1e-12)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("cohort", [1, 4, 20])
 def test_binomial_cohorts_are_in_the_probabilities(cohort: int) -> None:

@@ -19,6 +19,7 @@ from fedsim import LocalSGD
 from fedsim.strategies.feddyn import FedDyn
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("correction", "rho"), [("all", 0.0), ("all", 0.3), ("sampled", 0.3)])
 def test_feddyn_and_fedspeed_follow_their_papers(correction: str, rho: float) -> None:
     """Three of eight clients a round, alpha = 0.4. FedSpeed has its duals g_i, FedDyn's server has its own sum h."""

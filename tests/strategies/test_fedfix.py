@@ -40,6 +40,7 @@ def test_fedfix_with_tiny_steps_is_asynchronous_fedavg() -> None:
     np.testing.assert_allclose(fixed.model["x"], free.model["x"], rtol=1e-9)
 
 
+@pytest.mark.repeats
 def test_a_step_at_which_nobody_waits_costs_nothing() -> None:
     """A million steps of the server, of which those count at which somebody has come."""
     rule = fedsim.LocalSGD(lr=0.02, steps=1)

@@ -126,6 +126,7 @@ def test_clients_find_the_pooled_pca(strategy: FedPE, cohort: int, rounds: int, 
     assert run.metrics.auc.iloc[-1] > 0.8
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedpe", "fedpg"])
 def test_presets_learn_resume_and_send_one_matrix_each_way(name: str, tmp_path: Path) -> None:

@@ -98,6 +98,7 @@ def test_with_all_directions_fedzo_is_fedavg() -> None:
         torch.testing.assert_close(found, exact, rtol=0, atol=5 * radius)
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [FZooS, FedZO])
 def test_they_send_what_their_file_says_and_resume_to_the_same_bits(

@@ -198,6 +198,7 @@ def test_absent_classes_are_left_out_of_loss_and_mean() -> None:
     assert_is_the_loop("class", two_steps, problem={"partition": ByClass()}, mask=True)
 
 
+@pytest.mark.repeats
 def test_the_error_feedback_of_a_number_waits_until_its_client_holds_it_again() -> None:
     whole = MODELS["chain"]().state_dict()
     errors = [{name: torch.zeros_like(x) for name, x in whole.items()} for _ in range(2)]
@@ -213,6 +214,7 @@ def test_the_error_feedback_of_a_number_waits_until_its_client_holds_it_again() 
     assert_is_the_loop("chain", larger_half, compression=fedsim.TopK(0.4))
 
 
+@pytest.mark.repeats
 def test_the_memory_of_a_kept_optimizer_stays_with_its_numbers() -> None:
     whole, adam = MODELS["chain"]().state_dict(), AdamW(eps=0.01, weight_decay=0)
     memory = [{name: torch.zeros(2, *x.shape) for name, x in whole.items()} | {"t": 0} for _ in range(2)]
@@ -272,6 +274,7 @@ def test_the_cnn_of_the_paper_has_its_numbers_of_parameters() -> None:
     assert [each.size - each.statistics for each in layouts] == [1_556_874, 391_370, 98_922, 25_274, 6_594]
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("method", "share", "visits"), [(FedRolex, 7 / 16, [4] * 16), (HeteroFL, 1 / 16, [16] * 4)])
 def test_which_numbers_are_ever_trained(method: type[HeteroFL], share: float, visits: list[int]) -> None:
     counts: list[Tensor] = []
@@ -332,6 +335,7 @@ def test_other_classes_get_one_line(wiring: Any, reason: str) -> None:
 # ---- bytes, time and energy ----------------------------------------------------------------------------
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "compute", [ConstantCompute(), pytest.param(DeviceCompute("slow_phone", overhead=1e-6), marks=pytest.mark.slow)]
 )
@@ -368,6 +372,7 @@ def test_a_run_builds_each_narrow_model_once(monkeypatch: pytest.MonkeyPatch) ->
     assert len(rates) == len(set(rates)) > 0
 
 
+@pytest.mark.repeats
 def test_slower_clients_get_smaller_rates() -> None:
     def rates(assign: str) -> list[float]:
         strategy = HeteroFL(STEPS, rates=[0.5, 1, 0.5, 0.25], assign=assign)
@@ -444,6 +449,7 @@ def test_other_modules_get_one_line(layers: list[nn.Module], reason: str) -> Non
         narrowing(nn.Sequential(*layers, nn.Linear(4, 3)), 0.5)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("method", [FedRolex, FederatedDropout])
 def test_without_a_whole_client_the_model_is_evaluated_and_saved_with_its_own_statistics(
     method: type[HeteroFL], tmp_path: Path
@@ -463,6 +469,7 @@ def test_without_a_whole_client_the_model_is_evaluated_and_saved_with_its_own_st
     assert done.metrics["loss"].iloc[-1] == pytest.approx(float(loss))
 
 
+@pytest.mark.repeats
 def test_measured_statistics_depend_on_no_evaluation_or_resume(tmp_path: Path) -> None:
     def narrow(**more: Any) -> fedsim.Run:
         return simulate(FedRolex(STEPS, rates=0.5), problem_of(Mlp(4, batch_norm=True)), 3, **more)
@@ -471,6 +478,7 @@ def test_measured_statistics_depend_on_no_evaluation_or_resume(tmp_path: Path) -
     assert hashes(resumed) == hashes(narrow())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(("method", "widest"), [(HeteroFL, 0.5), (HeteroFL, 1), (FedRolex, 1)])
 def test_other_runs_keep_the_statistics_of_their_clients(
     method: type[HeteroFL], widest: float, caplog: pytest.LogCaptureFixture

@@ -78,6 +78,7 @@ def test_saving_memory_changes_no_bit(name: str, enlarge: Callable[[], None]) ->
     assert outcome(RUNS[name]()) == expected
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["ring", "unreliable", "compressed", "dpsgd"])
 @pytest.mark.parametrize("mixing", [False, True])
@@ -162,6 +163,7 @@ def test_vectors_per_peer(
     assert vectors <= memory.peak / (30 * 16_000 * 4) < vectors + 0.5
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("overwrites", [False, True])
 @pytest.mark.parametrize("compression", [None, TopK(share=0.1)])
 @pytest.mark.parametrize("method", [DFedAvg, DPSGD, OwnMetrics])
@@ -225,6 +227,7 @@ def assigned() -> DFedAvg:
     return strategy
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("make", [KeepsTrained, Behind, ChangesModelsInTraining, OwnMetrics, lambda _: assigned()])
 def test_a_subclass_may_keep_and_change_its_tensors(make: Any, enlarge: Callable[[], None]) -> None:
@@ -263,6 +266,7 @@ def partial_run(name, mix_online_only=True, **more):
     return simulate(strategy, system=system, eval_seconds=0.3, stop=fedsim.Stop(rounds=5), **own, **more)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", PARTIAL)
 def test_skipping_offline_peers_changes_only_the_rounding(name, enlarge):
     whole, skipping = partial_run(name, False), partial_run(name)
@@ -274,6 +278,7 @@ def test_skipping_offline_peers_changes_only_the_rounding(name, enlarge):
     assert outcome(partial_run(name)) == outcome(skipping)
 
 
+@pytest.mark.repeats
 def test_skipping_changes_no_bit_if_all_peers_are_online(enlarge):
     enlarge()
     assert outcome(simulate(DFedAvg(LOCAL, gossip=3, mix_online_only=True))) == outcome(RUNS["ring"]())
@@ -281,6 +286,7 @@ def test_skipping_changes_no_bit_if_all_peers_are_online(enlarge):
     assert outcome(compressed) == outcome(RUNS["compressed"]())
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("mixing", [False, True])
 def test_a_round_that_skips_offline_peers_resumes(mixing, enlarge, tmp_path):
     def is_due(sim):
@@ -291,6 +297,7 @@ def test_a_round_that_skips_offline_peers_resumes(mixing, enlarge, tmp_path):
     assert outcome(interrupted(lambda **more: partial_run("full", **more), tmp_path / "run", is_due)) == expected
 
 
+@pytest.mark.repeats
 def test_offline_peers_are_not_copied(enlarge):
     enlarge()
     system, estimates = fedsim.System(availability=Bernoulli(0.1, slot="round")), []

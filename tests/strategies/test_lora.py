@@ -106,6 +106,7 @@ class Adapted(nn.Module):
         return self.layer(x) + self.s * x @ self.a.T @ self.b.T
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "exact"])
 def test_local_steps_are_those_of_adapters_in_a_module(merge: str) -> None:
     local = fedsim.LocalSGD(lr=0.01, batch_size=None, steps=4, clip=0.5, optimizer=AdamW(weight_decay=0.1))
@@ -168,6 +169,7 @@ def test_adapters_learn_with_other_rules_and_resume_to_the_same_bits(name: str, 
     assert hashes(interrupted(once, tmp_path / "parts", lambda sim: sim.round == 6)) == hashes(done)
 
 
+@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "line"),
     [

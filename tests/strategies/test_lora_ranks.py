@@ -146,6 +146,7 @@ def trained(made: Any, client: int, base: list[Tensor], factors: list[Any], s: f
     return [(b.detach(), a.detach()) for b, a in factors]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("merge", ["naive", "exact", "svd"])
 def test_rounds_are_those_of_a_plain_loop(merge: str) -> None:
     done, strategy, made = simulated(merge, 3, ranks=[1, 2, 3])
@@ -170,11 +171,13 @@ def test_rounds_are_those_of_a_plain_loop(merge: str) -> None:
         assert (done.model[f"{at}.weight"] - made.model[at].weight).abs().max() > 1e-3
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("merge", MERGES)
 def test_equal_ranks_are_one_rank(merge: str) -> None:
     assert hashes(simulated(merge, 2, ranks=[2, 2])[0]) == hashes(simulated(merge, 2, rank=2)[0])
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("merge", MERGES)
 def test_bytes_follow_the_rank_of_the_client(merge: str) -> None:
     done, strategy, _ = simulated(merge, 5, clients=6, cohort=2, ranks=[1, 2])
@@ -195,6 +198,7 @@ def test_bytes_follow_the_rank_of_the_client(merge: str) -> None:
 SMALL = ["data=digits", "model.hidden=16", "partition=iid", "clients=6", "local.steps=5"]
 
 
+@pytest.mark.repeats
 def test_faster_devices_get_larger_ranks(tmp_path: Path) -> None:
     done = run("hlora", *SMALL, "strategy.ranks=[8,2,4]", "cohort=6", "rounds=1", "compute=lognormal", out=tmp_path)
     tasks = done.events[done.events.outcome == "applied"].set_index("client")

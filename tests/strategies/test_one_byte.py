@@ -49,6 +49,7 @@ class Copies(OneByte):
         return super().gradient(fed, sent)
 
 
+@pytest.mark.repeats
 def test_copies_of_the_model_stay_equal_with_a_byte_per_direction(tmp_path: Path) -> None:
     clients, tried, rounds, problem = 3, 5, 8, fedsim.Quadratic(dimension=6)
     strategies: list[Copies] = []

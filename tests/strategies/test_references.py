@@ -108,6 +108,7 @@ def test_local_is_each_client_alone(optimizer: str, batch_norm: bool, tmp_path: 
     assert is_reference(done.config)
 
 
+@pytest.mark.repeats
 def test_private_layers_do_not_change_local_training() -> None:
     results = []
     for settings in ({"private": "head"}, {}):
@@ -135,6 +136,7 @@ def test_centralized_mixes_the_clients_of_such_a_problem_in_a_batch() -> None:
     torch.testing.assert_close(problem.layout.join(done.model), x)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["centralized", "local"])
 def test_devices_do_not_change_a_reference(name: str, tmp_path: Path) -> None:
     unreliable = ["availability=markov", "availability.online_time=1", "faults=dropout", "compute=uniform"]
@@ -142,6 +144,7 @@ def test_devices_do_not_change_a_reference(name: str, tmp_path: Path) -> None:
     assert plain.metrics.loss.tolist() == other.metrics.loss.tolist()
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

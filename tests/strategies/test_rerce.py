@@ -83,6 +83,7 @@ def asked(run: fedsim.Run) -> list[list[int]]:
 # ---- ADMM --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("rho", [0.1, 1.0])
 def test_with_everybody_and_without_noise_it_is_admm_with_duals(rho: float) -> None:
     b = normal_equations()[1]
@@ -158,6 +159,7 @@ def test_with_few_asked_and_noise_on_the_links_it_is_the_protocol() -> None:
     np.testing.assert_allclose(run.model["x"], z, rtol=0, atol=1e-10)
 
 
+@pytest.mark.repeats
 def test_continual_updates_are_their_protocol() -> None:
     rho, up, down = 0.5, 0.3, 0.2
     run = simulate(RERCECLU(rho=rho, selected=3, solver="exact", uplink_noise=up, downlink_noise=down), 12)
@@ -293,6 +295,7 @@ def test_the_experiment_of_its_authors_ends_near_their_figure() -> None:
 # ---- traffic, mistakes -------------------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 def test_one_vector_each_way_for_those_who_are_asked_and_nothing_for_the_others() -> None:
     vector = D * 8
     for strategy, cohort, first in ((RERCE(), 3, 3), (RERCECLU(selected=3), K, K)):

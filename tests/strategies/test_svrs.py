@@ -76,6 +76,7 @@ def test_exchanges_of_svrs_grow_with_the_condition_and_of_accsvrs_with_its_root(
     assert accelerated[1] < plain[1] / 2
 
 
+@pytest.mark.repeats
 def test_svrs_waits_for_clients_that_are_offline_or_drop_out(tmp_path: Path) -> None:
     devices = ["availability=markov", "faults=dropout", "faults.dropout=0.2"]
     done = run("svrs", "problem=quadratic", "clients=5", "rounds=25", *devices, out=tmp_path / "run")

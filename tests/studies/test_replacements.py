@@ -64,6 +64,7 @@ def test_the_study_of_sites_takes_other_parts():
     assert run.config["data"]["folds"] is None
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("more", "changes"),
     [({}, IID), ({"methods": {"A": IID}}, {}), ({"scenarios": {"S": IID}}, {}), ({"vary": {"partition": ["iid"]}}, {})],
@@ -74,11 +75,13 @@ def test_each_place_replaces_a_part(more, changes):
     assert configs(plan) == configs(planned(study(IID))) == configs(read_again(plan))
 
 
+@pytest.mark.repeats
 def test_a_scenario_that_returns_to_the_old_choice_has_its_settings():
     plan = planned(study(SKEWED, scenarios={"S": {}, "T": {"partition": "dirichlet"}}), IID)
     assert [each["partition"].get("alpha") for each in configs(plan)] == [None, 3]
 
 
+@pytest.mark.repeats
 def test_a_method_replaces_the_setting_of_a_scenario():
     plan = planned(study({}, scenarios={"S": SKEWED}, methods={"A": IID}))
     assert configs(plan) == configs(planned(study(IID))) == configs(read_again(plan))
@@ -94,6 +97,7 @@ def test_a_file_replaces_parts_of_its_base_and_of_its_methods():
     assert configs(read_again(plan)) == configs(plan)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("place", ["command", "methods", "scenarios"])
 def test_a_tilde_removes_a_setting(place):
     removal = {"~partition.alpha": None}
@@ -107,6 +111,7 @@ def test_the_experiment_of_a_study_is_inherited_too():
     assert configs(plan) == configs(planned(study(IID | {"network": "lognormal"}))) == configs(read_again(plan))
 
 
+@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "changes", "message"),
     [

@@ -169,6 +169,7 @@ def test_there_is_one_limit_and_references_have_their_own() -> None:
     assert reference["cohort"] != method["cohort"]
 
 
+@pytest.mark.repeats
 def test_the_centralized_line_keeps_no_statistics_at_clients() -> None:
     settings = {"data": "digits", "clients": 4, "model.batch_norm": True}
     settings |= {"problem.buffers": "local", "problem.client_test": 0.2}
@@ -250,6 +251,7 @@ def test_no_method_and_no_file_of_the_user_is_lost(capsys: pytest.CaptureFixture
     assert "report.md: exists" in second
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -122,6 +122,7 @@ def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
     }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "said"),

@@ -64,6 +64,7 @@ def prepared(*words: str) -> Any:
     return assembly.problem
 
 
+@pytest.mark.repeats
 def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     alone = prepared(*TABLE)
     monkeypatch.setattr(loading, "content_sha256", hashing := Mock(wraps=loading.content_sha256))
@@ -78,6 +79,7 @@ def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest
     assert not temporary.exists()
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("path", ["rows/train.csv", "rows", "'rows/*.csv'"])
 def test_an_edited_file_is_read_again(path: str) -> None:
     words = [*TABLE, f"data.path={path}"]
@@ -120,6 +122,7 @@ def test_only_runs_without_the_users_code_share_a_process(monkeypatch: pytest.Mo
             assert run.manifest[f"{name}_sha256"] == alone.manifest[f"{name}_sha256"]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("words", ["seed=0,1,-1", "local.lr=0.1,0.2,-0.1"])
 def test_the_last_run_of_a_kind_is_checked_before_the_first_starts(words: str) -> None:

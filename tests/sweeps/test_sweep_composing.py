@@ -73,6 +73,7 @@ def by_hydra(overrides: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
     return OmegaConf.to_container(whole, resolve=True), choices
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
@@ -133,6 +134,7 @@ def test_what_is_wrong_with_a_member_is_said_as_for_a_single_run(wrong: list[str
     assert str(in_sweep.value) == str(alone.value)
 
 
+@pytest.mark.repeats
 def test_no_member_changes_another(folder: Path) -> None:
     members = expand(["model.hidden=[1],[2]"])
     first, second = all_composed(members)
@@ -156,6 +158,7 @@ def test_a_sweep_composes_plain_choices_once_and_each_preset_once(
     ]  # fmt: skip
 
 
+@pytest.mark.repeats
 @pytest.mark.usefixtures("launched")
 def test_a_sweep_leaves_what_was_asked_for(folder: Path) -> None:
     assert main(["run", "-m", "problem=none", "seed=0,1", "rounds=2", "hydra.sweep.dir=sweep"]) == 0
@@ -218,6 +221,7 @@ def test_hydra_names_folders_and_takes_values_from_an_experiment(folder: Path, l
     assert (folder / "there/multirun.yaml").exists()
 
 
+@pytest.mark.repeats
 def test_a_setting_that_only_the_swept_choices_have(launched: list[tuple[str, str]]) -> None:
     given = ["strategy=fedbuff,fedasync", "strategy.max_staleness=3", "out=sweep"]
     assert main(["run", "-m", "problem=none", *given]) == 0
@@ -250,6 +254,7 @@ def test_a_preset_has_a_row_of_its_own_beside_the_configuration_that_it_stands_f
     assert set(as_groups(folder / "sweep")) == {"fedavg", "fedavgm"}
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("plugins", [["sweeper"], ["launcher"], ["sweeper", "launcher"]])
 def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins: list[str], folder: Path) -> None:
@@ -282,6 +287,7 @@ def test_hydras_directory_of_a_run_is_ours(folder: Path) -> None:
 # ---- what is shown ---------------------------------------------------------------------------------
 
 
+@pytest.mark.repeats
 @pytest.mark.usefixtures("launched")
 def test_the_terminal_says_which_member_is_composed_and_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
@@ -319,6 +325,7 @@ def test_a_glob_is_every_choice_that_it_matches(folder: Path) -> None:
     assert expand(["strategy=glob([fed*,sc*],exclude=*_m*)"]) == [[f"strategy={name}"] for name in some]
 
 
+@pytest.mark.repeats
 def test_a_sweep_over_a_glob_has_a_member_for_each_choice(launched: list[tuple[str, str]]) -> None:
     assert main(["run", "-m", "problem=none", "strategy=glob([fedprox*,fedy*])", "seed=0,1", "out=sweep"]) == 0
     names = [name for name in sorted(choices("strategy", Path.cwd())) if name.startswith(("fedprox", "fedy"))]

@@ -68,6 +68,7 @@ def test_index_holds_the_numbers_of_every_members_records(folder: Path) -> None:
     assert both.loc["fedbuff", ["local.lr", "cohort", "status"]].tolist() == [0.2, 2, "complete"]
 
 
+@pytest.mark.repeats
 def test_index_is_whole_while_members_are_waiting_running_or_failed(folder: Path) -> None:
     index = Index(folder, ["strategy=fedavg", "seed=0,1,2", "pool.group=3", "hydra.verbose=true", "out=x"])
     for seed in range(4):
@@ -158,6 +159,7 @@ def test_screen_counts_what_is_done_running_failed_and_waiting() -> None:
     assert "50%" in shown  # of both a and the whole: 2.5 of 5
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("width", [60, 80, 200])
 def test_screen_says_what_counts_whatever_the_width(width: int) -> None:
     stream = io.StringIO()

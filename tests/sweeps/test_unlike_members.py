@@ -52,6 +52,7 @@ def test_a_sweep_runs_each_distinct_member_once(command: list[str], caplog: pyte
     assert f"strategy=fedavg ignores strategy.buffer_size={size}." in caplog.text
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "said"),

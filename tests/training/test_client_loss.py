@@ -145,6 +145,7 @@ def test_a_method_is_the_plain_loop(method: str, features: str) -> None:
     assert difference(expected, module.state_dict()) > 0.01
 
 
+@pytest.mark.repeats
 def test_moon_adds_its_term_to_the_loss_of_the_users_rule() -> None:
     def both(model: Any, *others: Any) -> Tensor:
         x, y = others[2:]
@@ -175,6 +176,7 @@ RULES: dict[str, Callable[..., fedsim.LocalSGD]] = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("rule", RULES)
 def test_the_problems_loss_changes_no_rule(rule: str) -> None:
@@ -307,6 +309,7 @@ class FunctionalDropout(nn.Module):
         return nn.functional.dropout(x) if self.training else x
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     "layers",
     [
@@ -334,6 +337,7 @@ def test_features_have_the_dropout_before_the_head_unless_the_rule_leaves_it_out
     assert any(are_dropped)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("layer", [None, "body"])
 @pytest.mark.parametrize("has_dropout", [False, True])
 def test_features_before_dropout_can_be_read_after_the_loss(layer: str | None, has_dropout: bool) -> None:
@@ -387,6 +391,7 @@ class TiedHead(nn.Module):
         return outputs
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("model", "width"),
     [
@@ -409,6 +414,7 @@ def test_features_are_the_input_of_the_head(model: Any, width: int) -> None:
     assert done.summary["updates"] == 1
 
 
+@pytest.mark.repeats
 def test_other_models_are_not_mixed_up_with_the_current_one_in_bfloat16() -> None:
     """Autocast keeps its conversions of parameters, whose values the other models replace."""
 
@@ -428,6 +434,7 @@ WITH_LOCAL = [each for each in STRATEGIES if "local" in parameters(f"fedsim.stra
 QUICK = ("fedbuff", "dfedavg", "fedadmm", "fzoos", "lora", "scaffold_m")
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", [each if each.startswith(QUICK) else pytest.param(each, marks=pytest.mark.slow) for each in WITH_LOCAL]
@@ -541,6 +548,7 @@ def test_a_resumed_run_has_the_previous_models(tmp_path: Path) -> None:
     assert hashes(resumed) == hashes(whole)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["moon", pytest.param("fedlc", marks=pytest.mark.slow)])
 def test_a_deployment_is_the_simulation(name: str, tmp_path: Path) -> None:
     speeds = (0.25, 0.625, 1.125)
@@ -556,6 +564,7 @@ def test_ray_gives_the_same_bits(tmp_path: Path) -> None:
         assert hashes(remote) == hashes(run(name, *SAMPLED, out=tmp_path / name))
 
 
+@pytest.mark.repeats
 def test_the_examples_of_the_how_to_are_the_methods() -> None:
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/extend.md").read_text(), re.S)
     (block,) = [each for each in blocks if "class Contrastive" in each]

@@ -70,6 +70,7 @@ def test_each_part_is_trained_as_by_a_new_optimizer_of_torch(
     torch.testing.assert_close((body, head), (vector(module[0]), vector(module[2])), rtol=0, atol=1e-12)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("optimizer", [LocalAdagrad(norm=True), MFAC(3, 0.1), AdaBelief()])
 def test_frozen_parameters_do_not_enter_norms_and_products(optimizer: Optimizer) -> None:
     rule = FedRep(0.01, None, steps=6, private_share=0.5, weight_decay=0.1, prox=0.5, optimizer=optimizer)
@@ -86,6 +87,7 @@ def test_frozen_parameters_do_not_enter_norms_and_products(optimizer: Optimizer)
     torch.testing.assert_close((body, head), (vector(module[0]), vector(module[2])), rtol=0, atol=1e-12)
 
 
+@pytest.mark.repeats
 def test_a_single_step_trains_both_parts() -> None:
     body, head, (x, y) = trained(FedRep(batch_size=None))
     module = network()

@@ -54,6 +54,7 @@ WRITTEN: list[tuple[Callable[[], nn.Module], tuple[int, ...]]] = [
 ]
 
 
+@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(("make", "shape"), WRITTEN, ids=["odd", "first relu", "mlp", "lenet", "cnn"])
 @pytest.mark.parametrize("size", [1, 7])
 def test_derivatives_written_down_are_those_of_autograd(
@@ -181,6 +182,7 @@ def test_how_a_vector_lies_in_memory_does_not_show(model: Any, shape: tuple[int,
         assert torch.equal(other, x)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("model", [odd, lambda: nn.Sequential(Twice(), odd())], ids=["written", "autograd"])
 def test_two_gradients_of_one_step_share_their_noise_and_two_steps_do_not(model: Any) -> None:
     seen: list[Tensor] = []
@@ -214,6 +216,7 @@ def test_a_step_takes_the_rate_that_the_rule_has_set() -> None:
     assert torch.equal(halved, deltas(problem, LocalSGD(lr=0.05, batch_size=6), 1)[0])
 
 
+@pytest.mark.repeats
 def test_the_kind_of_model_decides_how_it_is_trained() -> None:
     rules = {"train": RULES[0]}
     for model, shape in MODELS[:2]:

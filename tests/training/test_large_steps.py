@@ -132,12 +132,14 @@ def test_clipped_steps_have_the_bits_of_the_formulas(name, kernel, monkeypatch):
     assert (makers[-1] is makers[-2]) == (name not in ("sam", "own direction"))  # the steps share their vectors
 
 
+@pytest.mark.repeats
 def test_a_tensor_as_a_factor_gets_the_steps_of_a_small_model(monkeypatch):
     expected = trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm)
     monkeypatch.setattr(contexts, "LARGE", 256)
     torch.testing.assert_close(trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm), expected, rtol=0, atol=0)
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["fedprox", "feddyn", "scaffold_m"])
 def test_private_layers_and_private_examples_get_the_steps_of_a_small_model(name, monkeypatch):
     def both():

@@ -99,6 +99,7 @@ def test_pfedme_ends_at_its_closed_form() -> None:
     assert first == pytest.approx(0.2 * (h * B).mean())  # a factor of the step does not change where it ends
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Ditto(0.05, steps=3, pull=0.0), APFL(0.05, steps=3, share=1.0)])
 def test_without_a_pull_the_personal_models_are_those_of_local_training(rule: LocalSGD) -> None:
     np.testing.assert_allclose(ends(rule, 4)[1], alone(0.05, 12))
@@ -109,6 +110,7 @@ def test_a_mixture_without_a_local_part_is_the_clients_copy_of_the_shared_model(
     np.testing.assert_allclose(ends(APFL(0.05, steps=3, share=0.0), 4)[1], B + (1 - 0.05 * A) ** 3 * (before - B))
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Ditto, APFL])
 def test_the_shared_model_is_that_of_fedavg(rule: Any) -> None:
     settings: dict[str, Any] = {"lr": 0.05, "steps": 3, "momentum": 0.5}
@@ -147,6 +149,7 @@ RULES = [
 ]
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", [FedBuff, Scaffold])
 @pytest.mark.parametrize("rule", RULES, ids=lambda each: type(each).__name__)
@@ -158,6 +161,7 @@ def test_no_grouping_shows(rule: LocalSGD, strategy: Any) -> None:
     assert hashes(run(8)) == hashes(run(1))
 
 
+@pytest.mark.repeats
 def test_personal_models_are_evaluated_on_the_clients_examples_and_cost_their_gradients() -> None:
     problem, seconds = fedsim.Classification(client_test=0.2), plain_system(ConstantCompute(1.0))
     rules = {1: LocalSGD(steps=3), 2: Ditto(steps=3), 5: PFedMe(steps=3)}
@@ -204,6 +208,7 @@ def growing(**settings: Any) -> fedsim.Run:
     return simulate(FedAvg(rule), small(), system, stop=Stop(rounds=3), clients=6, cohort=3)
 
 
+@pytest.mark.repeats
 def test_with_epochs_larger_steps_leave_the_time_of_a_task_as_it_is() -> None:
     usual = simulate(
         FedAvg(LocalSGD(batch_size=5)), small(), plain_system(ConstantCompute(1.0)), stop=Stop(rounds=3), clients=6,
@@ -306,6 +311,7 @@ def test_a_curriculum_of_all_examples_is_plain_sgd() -> None:
         assert hashes(plain) == hashes(curriculum)
 
 
+@pytest.mark.repeats
 def test_a_teacher_may_be_a_file_and_sorting_takes_time(tmp_path: Path) -> None:
     file = tmp_path / "teacher/model.safetensors"
     teacher = simulate(FedAvg(), small(6), clients=1, cohort=1, stop=Stop(rounds=2), out=file.parent).model

@@ -34,6 +34,7 @@ def work(run):
     return sorted(run.events.query("outcome == 'applied'")[["client", "steps", "samples"]].to_numpy().tolist())
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [DeclaredTired, Tired])
 @pytest.mark.parametrize(("kind", "momentum"), [(FedAvg, 0), (FedNova, 0.5), (Scaffold, 0)])
 @pytest.mark.parametrize("path", PATHS)
@@ -50,6 +51,7 @@ def test_every_path_follows_the_rule(path, kind, momentum, rule, monkeypatch, ca
         assert lowered.summary["time"] == given.summary["time"]
 
 
+@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("path", ["compiled", "stacks"])
 @pytest.mark.parametrize(("wanted", "made"), [(9, 3), (1.5, 2), (-1, 0)])
 def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
@@ -63,6 +65,7 @@ def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
     assert ("has raised ctx.steps" in caplog.text) == (wanted == 9)
 
 
+@pytest.mark.repeats
 def test_a_step_that_has_begun_counts():
     class Stopping(fedsim.LocalSGD):
         trains_at_dispatch = True

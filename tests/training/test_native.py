@@ -383,6 +383,7 @@ def test_large_batches_on_large_layers_are_left_to_torch() -> None:
             torch.testing.assert_close(mine.payload["delta"], other.payload["delta"], rtol=0, atol=1e-5)
 
 
+@pytest.mark.repeats
 def test_wide_layers_and_large_batches_are_cut_into_pieces_whose_sums_are_right() -> None:
     chain = chain_of([2500, 130, 90, 11], ["relu", "tanh"], True, "cross_entropy", size=0.1)
     steps = some_steps([2], 999, [999, 700])

@@ -58,6 +58,7 @@ from fedsim.training.engines import ClosedForm
 # ---- against torch.optim and published numbers ---------------------------------------------------
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("optimizer", "penalty", "torchs", "settings"),
     [
@@ -216,6 +217,7 @@ def test_a_kept_optimizer_goes_on_where_the_last_task_ended(optimizer: Optimizer
     assert again.state == {}
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", [*OPTIMIZERS, MKOR(momentum=0.5)], ids=lambda each: type(each).__name__)
 def test_no_grouping_shows(optimizer: Optimizer) -> None:
@@ -285,6 +287,7 @@ def test_what_does_not_go_together_is_rejected(make: Any, line: str) -> None:
         make()
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in QUICK if "diloco" not in str(name)])  # these have a schedule
 def test_every_strategy_takes_adam_and_other_rules_or_says_why_not(name: str) -> None:
@@ -343,6 +346,7 @@ def test_both_are_groups_of_the_command_line(tmp_path: Path, capsys: pytest.Capt
         assert line in capsys.readouterr().err
 
 
+@pytest.mark.repeats
 def test_a_users_optimizer_may_draw_and_is_reproducible() -> None:
     class Noisy(Optimizer):
         def direction(self, gradient: Tensor, x: Tensor, memory: Any) -> Tensor:

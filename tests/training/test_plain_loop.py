@@ -126,18 +126,21 @@ def cases() -> list[Any]:
     ]
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "way"), cases())
 def test_a_module_is_trained_evaluated_and_applied_as_in_a_plain_loop(name: str, way: str) -> None:
     assert_as_plain_loop(name, way)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("way", ["sgd", "momentum", "own loss"])
 def test_sparse_gradients_train_as_in_a_plain_loop(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MODULES, "sparse", lambda: around(SparseShift()))
     assert_as_plain_loop("sparse", way)
 
 
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["assigned limit", "channels last"])
 def test_the_saved_model_is_that_of_a_plain_loop(name: str, tmp_path: Path) -> None:
     assert_as_plain_loop(name, "sgd", out=tmp_path / "run")
@@ -181,6 +184,7 @@ def test_a_module_keeps_its_gradient_on_the_way_to_a_worker(name: str) -> None:
     assert torch.equal(sent.gradient(problem._initial.clone(), 0, None, 0), gradient)
 
 
+@pytest.mark.repeats
 def test_a_gradient_at_the_downloaded_model_does_not_change_what_the_update_refers_to() -> None:
     class Probing(LocalSGD):
         def begin(self, ctx: fedsim.Context) -> None:

@@ -80,6 +80,7 @@ def trained(trainer: Trainer, group: list[TaskInput]) -> list[dict[str, Tensor]]
             (checked(result) for result in trainer.train(group))]  # fmt: skip
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("rule", RULES)
@@ -104,6 +105,7 @@ class Wide(LocalSGD):
         return ctx.grad(x, batch) + ctx.grad(x) + ctx.message["shift"] + ctx.rng("own").uniform(1).mean() * 0
 
 
+@pytest.mark.repeats
 def test_a_rule_of_ones_own_sees_the_same_in_a_stack() -> None:
     problem, jobs = prepared(LeNet(), (1, 16, 16), 9, 4, 1), {"train": Wide(lr=0.05, batch_size=4)}
     group = tasks(problem, 5, 2, 3)
@@ -195,6 +197,7 @@ BETWEEN: dict[str, tuple[Callable[[], Any], bool]] = {
 }
 
 
+@pytest.mark.repeats
 @pytest.mark.parametrize("name", BETWEEN)
 def test_examples_that_affect_each_other_are_not_stacked_with_padding(name: str) -> None:
     make, expected = BETWEEN[name]
@@ -227,6 +230,7 @@ def test_on_a_cpu_only_plain_chains_are_trained_in_stacks() -> None:
         assert bool(trainer.engines) is stacks
 
 
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "model", "rule"),
