@@ -42,7 +42,7 @@ KEEP_CLUSTER = pytest.StashKey[bool]()
 FINISHED = itertools.count(1)
 """Counts the tests of this process."""
 
-settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("any machine", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
 

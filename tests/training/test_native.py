@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -97,9 +97,12 @@ def chain_from(shape: dict) -> Chain:
 @pytest.mark.skipif(len(instruction_sets()) < 2, reason="this processor has one instruction set only")
 @settings(max_examples=60, deadline=None)
 @given(shape=shapes, size=st.integers(1, 13), terms=st.sampled_from([StepTerms(), EVERYTHING, StepTerms(momentum=0.5)]))
+@example({"widths": [25, 34, 35, 1], "activations": [None, "relu"], "bias": False, "loss": "squared"}, 1, StepTerms())
 def test_every_instruction_set_gives_the_same_bits(shape: dict, size: int, terms: StepTerms) -> None:
     chain = chain_from(shape)
     steps, lr = some_steps([3, 3, 2, 1], size, [size, max(size - 1, 1), 1]), torch.tensor([[0.1], [0.2], [0.3]])
+    if shape["loss"] == "squared":  # wide layers would diverge
+        lr /= 100
     made = []
     for name in instruction_sets():
         x = parameters(chain, 3)
