@@ -59,9 +59,9 @@ def _mix(word: int) -> int:
 
 def _mix_array(words: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return :func:`_mix` of each word."""
-    words = (words ^ (words >> 30)) * _M1
-    words = (words ^ (words >> 27)) * _M2
-    return words ^ (words >> 31)
+    words = (words ^ (words >> np.uint64(30))) * np.uint64(_M1)
+    words = (words ^ (words >> np.uint64(27))) * np.uint64(_M2)
+    return words ^ (words >> np.uint64(31))
 
 
 class Draw:

@@ -177,11 +177,11 @@ def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> 
     if value is not None and not isinstance(value, Mapping):
         raise ConfigError(f"{where}={value}: must be a mapping, with lines such as `key: value`")
     _check_distinct(where, map(str, value or {}))
-    for key in value or {}:
+    for key, each in (value or {}).items():
         if allowed is not None and key not in allowed:
             section, _, inner = str(key).partition(".")
             if section in allowed:  # as on the command line
-                raise ConfigError(f"{where}: has the unknown key {key}; write {section}: {{{inner}: {value[key]}}}")
+                raise ConfigError(f"{where}: has the unknown key {key}; write {section}: {{{inner}: {each}}}")
             raise ConfigError(f"{where}: has the unknown key {key}, {suggest(str(key), allowed)}")
     return {str(key): each for key, each in (value or {}).items()}
 
