@@ -92,7 +92,9 @@ class PaperTable(NamedTuple):
     sections: Mapping[str, Sequence[Sequence[Cell]]]
     """The rows below each title, which may be empty."""
     setting: str = ""
-    """A heading above all columns but the first."""
+    """A heading above several columns."""
+    spanned: range | None = None
+    """The numbers of these columns; default: all but the first."""
 
 
 def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = (), study: str = "") -> str:
@@ -157,10 +159,9 @@ def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
         whole = max(sum(own) + _GAP * (len(own) - 1), 2 * _LABEL)
         head, head_height = _paper_row([Cell(table.columns[index]) for index in piece], own, "b")
         start = [rf"\begin{{tabular}}{{l{'r' * (len(piece) - 1)}}}", r"\toprule"]
-        if table.setting:
-            name, height = _box(table.setting, max(_LABEL, sum(own[1:])), r"\centering", "b")
-            start += [rf" & \multicolumn{{{len(piece) - 1}}}{{c}}{{{name}}} \\", rf"\cmidrule(lr){{2-{len(piece)}}}"]
-            head_height += height
+        spanner, height = _spanner(table, piece, own)
+        start += spanner
+        head_height += height
         body: list[str] = []
         used = head_height + 1
         for title, of_section in table.sections.items():
@@ -180,6 +181,16 @@ def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
                     body, used = [*body, *heading], used + title_height + 1
                 body, used = [*body, code], used + height
         yield [*start, head, *body, r"\bottomrule", r"\end{tabular}"], used
+
+
+def _spanner(table: PaperTable, piece: Sequence[int], widths: Sequence[float]) -> tuple[list[str], int]:
+    """Return the code of the heading above several columns of a piece, and its height in lines."""
+    places = [place for place, index in enumerate(piece) if index in (table.spanned or piece[1:])]
+    if not table.setting or not places:
+        return [], 0
+    name, height = _box(table.setting, max(_LABEL, sum(widths[place] for place in places)), r"\centering", "b")
+    row = " & " * places[0] + rf"\multicolumn{{{len(places)}}}{{c}}{{{name}}} \\"
+    return [row, rf"\cmidrule(lr){{{places[0] + 1}-{places[-1] + 1}}}"], height
 
 
 def _paper_row(cells: Sequence[Cell], widths: Sequence[float], alignment: str) -> tuple[str, int]:

@@ -118,15 +118,19 @@ def _single(outcome: Outcome) -> PaperTable:
     ranking = outcome.rankings[measure]
     labels = [*ranking.order, *(label for label in groups if label not in ranking.order)]
     columns, sentences = {"Method": [Cell(shown_label(label, groups[label])) for label in labels]}, []
+    versus = ""
+    compared = None
     if measure in COSTS:
         columns[_cost_name(measure)] = [_cost_cell(outcome, measure, label) for label in labels]
         sentences.append(_cost_sentence([outcome], measure))
         if ranking.relative and baseline is not None and len(ranking.order) > 1:
             name = "Speed-up" if measure in ("time", "rounds") else "Saving"
             rival = shown_label(baseline, groups[baseline])
-            short = rival if len(rival) <= NARROW_LABEL else "baseline"
-            gains = columns[f"{name} over {short}"] = [Cell(NONE)] * len(labels)
-            wins = columns[f"Wins over {short}"] = [Cell(NONE)] * len(labels)
+            # One heading for both columns: with the name in each, the table would not fit the page.
+            versus = f"vs. {rival}" if len(rival) <= NARROW_LABEL else "vs. baseline"
+            compared = range(len(columns), len(columns) + 2)
+            gains = columns[name] = [Cell(NONE)] * len(labels)
+            wins = columns["Wins"] = [Cell(NONE)] * len(labels)
             for row, label in enumerate(ranking.order):
                 pair = ranking.pair(label, baseline)
                 gains[row] = Cell("1" if label == baseline else pair_text(ranking, baseline, label))
@@ -150,7 +154,8 @@ def _single(outcome: Outcome) -> PaperTable:
         sentences.append(f"ε: the largest privacy loss of a run, for δ = {deltas}.")
         sentences += [f"†: {each}." for each in sorted({each.caveat for each in guarantees.values() if each.caveat})]
     caption = " ".join([*sentences, _marks_sentence([outcome], measure)])
-    return PaperTable("methods", caption, list(columns), {"": list(zip(*columns.values(), strict=True))})
+    rows = list(zip(*columns.values(), strict=True))
+    return PaperTable("methods", caption, list(columns), {"": rows}, versus, compared)
 
 
 def _by_cases(

@@ -122,7 +122,16 @@ def test_each_column_says_what_it_is_compared_with_and_keeps_its_name_for_progra
     report = make_report(groups, target=0.75, baseline="slow")
     assert re.search(r"place vs\. best .* over slow .* wins vs\. slow .* p vs\. slow ", report._markdown())
     assert {"place", "wins", "p"} < set(report.overview.columns)
-    assert {"Speed-up over slow", "Wins over slow"} < set(paper_tables(report._outcomes)[0].columns)
+    spanner, rule, heads = as_paper_latex(paper_tables(report._outcomes)).split("\\toprule\n")[1].splitlines()[:3]
+    assert spanner.split(" & ") == ["", "", r"\multicolumn{2}{c}{vs. slow} \\"]
+    assert rule == r"\cmidrule(lr){3-4}"
+    assert heads.split(" & ")[2:4] == ["Speed-up", "Wins"]
+
+
+@pytest.mark.parametrize("baseline", ["FedAvg", "FedCompass", "SCAFFOLD-M"])
+def test_headings_that_name_the_baseline_do_not_split_a_small_table(groups, baseline):
+    report = make_report({baseline: groups["slow"], "Ours": groups["fast"]}, target=0.75, baseline=baseline)
+    assert as_paper_latex(paper_tables(report._outcomes)).count(r"\toprule") == 1
 
 
 def test_error_bars_end_inside_the_frame(groups):
