@@ -144,11 +144,21 @@ def spacing_warnings(comparison: Comparison, measure: str | None) -> list[str]:
             may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
             if (may_swap and cost == COSTS[measure].column) or (others and not is_shared and excess > LARGE * mean):
                 remedy = "lower eval_seconds" if is_shared else "give all methods the same small eval_seconds"
+                if period := _advised_period(groups, comparison.target):
+                    remedy += f" (try {period:g})"
                 return [
                     f"group {label}: evaluations are rare, so its {name} to {comparison.target.level:g} may be up to "
                     f"{100 * excess / mean:.0f} % {'shorter' if cost == 'time' else 'less'} than shown; {remedy}"
                 ]
     return []
+
+
+def _advised_period(groups: Groups, target: Target) -> float:
+    """Return a value of ``eval_seconds`` that does not noticeably delay the fastest group; 0 if no time passes."""
+    found = [_cost_and_excess(runs, target, "time") for runs in groups.values()]
+    shortest = min(each[0] for each in found if each is not None)
+    # Half, because more evaluations shorten the times, and one digit may round up.
+    return float(f"{NOTICEABLE * shortest / 2:.1g}")
 
 
 def _cost_and_excess(runs: Sequence[Run], target: Target, cost: str) -> tuple[float, float] | None:

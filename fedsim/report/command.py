@@ -122,7 +122,10 @@ def main(
         if is_study and not best:
             drawn = study_figure(report, report._with_stated(drawn))
         message = _write(report, folder, html, format == "latex" and not usual, overwrite, drawn)
-        message = table_files(folder) if usual else message + older_table(folder)
+        if usual:
+            message += f"\n{table_files(folder)}"
+        else:
+            message += older_table(folder)
     # With the formats for other programs, standard output contains only the tables.
     print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
     return 0

@@ -1,5 +1,7 @@
 """Reports compare columns of one meaning, and warn if the spacing of evaluations could change their result."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -57,6 +59,20 @@ def test_equal_training_costs_the_same_or_gets_a_warning_that_names_eval_seconds
     often, rarely = report.frame["bytes"]
     assert (often == rarely) == (seconds is not None)
     assert any("the same small eval_seconds" in line for line in report.warnings) == (seconds is None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [None, 1])
+def test_the_advised_eval_seconds_ends_the_warning(seconds):
+    def warnings(period):
+        groups = {}
+        for cohort in (2, 10):
+            strategy = FedBuff(fedsim.LocalSGD(lr=0.01, steps=5), buffer_size=2, concurrency=4)
+            groups[str(cohort)] = [run(strategy, fedsim.Stop(updates=40), cohort=cohort, eval_seconds=period)]
+        return " ".join(make_report(groups, target=0.3).warnings)
+
+    (advised,) = re.findall(r"eval_seconds \(try (.*?)\)", warnings(seconds))
+    assert "evaluations are rare" not in warnings(float(advised))
 
 
 @pytest.mark.repeats

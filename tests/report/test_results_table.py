@@ -101,7 +101,9 @@ def test_a_wrong_argument_is_named(sweep, wrong):
 def test_the_command_prints_the_table_and_writes_latex_that_compiles(sweep, tmp_path, capsys):
     words = ["--table", "--format", "csv", "--out", str(tmp_path), "--label", "fedavg=50% & $_ours"]
     assert main(["report", str(sweep["run"][0].path.parent), *words]) == 0
-    printed = pd.read_csv(io.StringIO(capsys.readouterr().out))
+    out, messages = capsys.readouterr()
+    assert all(str(tmp_path / name) in messages for name in ("report.md", "report_std.tex"))
+    printed = pd.read_csv(io.StringIO(out))
     np.testing.assert_allclose(printed["std"], sweep.groupby(["alpha", "method"])["late"].std(), rtol=1e-12)
     assert set(printed["method"]) == {"50% & $_ours", "FedBuff"}
     text = r"\documentclass{article}\usepackage{booktabs}\begin{document}\input{report_std}\end{document}"
