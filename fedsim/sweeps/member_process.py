@@ -98,6 +98,7 @@ class IdleProcesses:
 
     def __init__(self) -> None:
         self._idle: list[tuple[BaseProcess, Connection]] = []
+        self._senders: dict[BaseProcess, Connection] = {}
 
     def add(self, process: BaseProcess, pipe: Connection) -> None:
         """Keep a process whose member has ended."""
@@ -108,23 +109,33 @@ class IdleProcesses:
         while self._idle:
             process, pipe = self._idle.pop()
             with contextlib.suppress(OSError):  # the process was killed
-                pipe.send(job)
+                self._senders[process].send(job)
                 return process, pipe
+            self.release(process, pipe)
         context = process_context()
-        pipe, other_end = context.Pipe()
-        with other_end:  # the process gets its own copy
-            return start_process(context, partial(_run_jobs, job, other_end, DATA_FOLDER.get())), pipe
+        # One pipe for both directions would need Unix sockets.
+        pipe, other_end = context.Pipe(duplex=False)
+        jobs, sender = context.Pipe(duplex=False)
+        with other_end, jobs:  # the process gets its own copies
+            process = start_process(context, partial(_run_jobs, job, jobs, other_end, DATA_FOLDER.get()))
+        self._senders[process] = sender
+        return process, pipe
+
+    def release(self, process: BaseProcess, pipe: Connection) -> None:
+        """Close the pipes of a process that gets no further job."""
+        pipe.close()
+        self._senders.pop(process).close()
 
     def end(self) -> None:
         """Let all idle processes exit."""
         while self._idle:
             process, pipe = self._idle.pop()
-            pipe.close()
+            self.release(process, pipe)
             process.join()
 
 
-def _run_jobs(job: Job, pipe: Connection, data_folder: Path | None) -> None:
-    """Run a job, then those from the pipe, and exit. A member that fails is the last of its process."""
+def _run_jobs(job: Job, jobs: Connection, pipe: Connection, data_folder: Path | None) -> None:
+    """Run a job, then those from ``jobs``, and exit. A member that fails is the last of its process."""
     for number in ALL_SIGNALS - {signal.SIGTERM}:  # the launcher also receives these signals, and then sends SIGTERM
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ALL_SIGNALS)
@@ -136,7 +147,7 @@ def _run_jobs(job: Job, pipe: Connection, data_folder: Path | None) -> None:
         _send(pipe, "idle")
         gc.collect()
         try:
-            job = pipe.recv()
+            job = jobs.recv()
         except (EOFError, OSError):  # no member is left
             break
         reset_peak_memory()
