@@ -265,7 +265,7 @@ def test_what_does_not_hang_together_is_left_to_torch_which_says_so() -> None:
 def test_a_long_call_can_be_interrupted() -> None:
     chain = one_layer(1000, 100)
     x, rows = aligned_stack(1, torch.empty(100_100)).zero_(), torch.zeros(20_000, 1, 32, dtype=torch.int64)
-    native, lr = NativeEngine(chain), torch.ones(1, 1)
+    native, lr = NativeEngine(chain), torch.zeros(1, 1)  # learning one example gives subnormal numbers, which are slow
     began = time.thread_time()  # only the time in which this thread computes, so other processes have no effect
     native.descend_all(x, [steps_of(rows[:200])], lr, x, StepTerms())
     whole = 100 * (time.thread_time() - began)
