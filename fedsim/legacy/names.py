@@ -532,6 +532,8 @@ _EIGHTH = (
     ("configuration.compose", "configuration.command_line", "check_same_folder"),
 )
 
+_NINTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -565,6 +567,7 @@ ROWS = (
     *_rows("28fa2ce1", False, _SIXTH),
     *_rows("2d024e21", False, _SEVENTH),
     *_rows("ad4efa57", False, _EIGHTH),
+    *_rows("901774b2", False, _NINTH),
 )
 """The table, the oldest release first."""
 
