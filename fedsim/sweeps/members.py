@@ -387,6 +387,8 @@ class Objective(NamedTuple):
 
     def score(self, run: Run) -> float:
         """Return the value to minimise for a complete run; infinity if the run missed the target or diverged."""
+        if run.summary.get("diverged"):  # its best value may be that of a model before the explosion
+            return math.inf
         if self.target is not None:
             return float(run.summary["time"]) if run.summary["stopped"] == "target" else math.inf
         values = run.metrics[self.column].to_numpy()

@@ -112,6 +112,21 @@ def test_a_search_minimises_the_negated_best_validation_value_or_the_time_to_the
     assert Objective("val_accuracy", -1, None).score(Run(path, {}, {})) == math.inf
 
 
+@pytest.mark.parametrize("target", [None, 0.8])
+def test_a_diverged_trial_is_worth_least_whatever_it_has_reached(folder: Path, target: float | None) -> None:
+    (folder / "metrics.parquet").mkdir()
+    pd.DataFrame({"val_accuracy": [0.1, 0.9]}).to_parquet(folder / "metrics.parquet/part-000000.parquet")
+    (folder / "summary.json").write_text(json.dumps({"stopped": "target", "time": 12.5, "diverged": True}))
+    assert Objective("val_accuracy", -1, target).score(Run(folder, {}, {})) == math.inf
+
+
+@pytest.mark.slow
+def test_there_is_no_best_of_trials_that_all_diverge(capsys: pytest.CaptureFixture[str]) -> None:
+    command = ["run", "-m", *QUICK, OPTUNA[0], "hydra.sweeper.n_trials=1", "local.lr=choice(20,30)", "out=tried"]
+    assert main(command) == 0
+    assert capsys.readouterr().out.splitlines()[-1] == "best: no trial, all diverged or failed"
+
+
 def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
     given = ["strategy=fedavg,fedbuff", "local.lr=interval(0.01,0.5)", "cohort=range(1,9,4)", "rounds=choice(3,4,5)"]
     assert {each.key_or_group: swept_values(each) for each in parse(given)} == {
