@@ -44,7 +44,10 @@ ELSEWHERE = {
         "belongs to the whole study; write it beside budget",
     ),
     "target": "would stop runs before their budget; write it beside methods",
-    **dict.fromkeys(("out", "overwrite", "hydra"), "is not part of a study; give it on the command line"),
+    **dict.fromkeys(
+        ("out", "overwrite", "hydra"),
+        "is not part of a study; give it on the command line, or as an override to fedsim.compare",
+    ),
 }
 """Settings of a run that methods cannot have, with the reason."""
 

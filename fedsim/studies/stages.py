@@ -11,6 +11,7 @@ from fedsim.core.errors import FedsimError
 from fedsim.report.choice import values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
+from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.cases import cases_of
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
@@ -39,6 +40,7 @@ class Stages:
         """The failed final runs, as the study's record has them."""
 
     def _warn(self, line: str) -> None:
+        line = with_python_forms(line, OF_COMPARE)
         if line not in self.warnings:
             self.warnings.append(line)
             print_warning(line)

@@ -11,6 +11,7 @@ from fedsim.core.shell import quoted
 from fedsim.report.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook
+from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.launch import without_main_script
 from fedsim.studies.values import plain, value_text
@@ -47,7 +48,7 @@ def sweep(
     for each in settings:
         if not isinstance(each, (str, Mapping)):
             raise ConfigError(f"{each!r}: must be a word such as 'seed=0,1', or a mapping such as {{'seed': [0, 1]}}")
-    with with_classes([*settings, more]) as named, without_main_script():
+    with python_forms_in_errors(OF_SWEEP), with_classes([*settings, more]) as named, without_main_script():
         words = []
         for each in named:
             words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]

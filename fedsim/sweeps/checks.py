@@ -115,7 +115,7 @@ class MemberChecks:
         if release := runner.readings.choose(assembly, path):
             warn(
                 f"{path or 'a new run'}: reads its data as fedsim {release} did, like the stored runs of this sweep; "
-                "for the corrected reading give another directory or overwrite=true"
+                'for the corrected reading give another directory or the override "overwrite=true"'
             )
         data = self.data_of(assembly)
         action = Action.START

@@ -195,7 +195,7 @@ def _action_for(
     is_edited |= bool(rewritten_files(old_manifest, identity))
     redo = ""
     if is_edited and offers_redo:
-        redo = "; add --redo to repeat all runs whose files you have edited"
+        redo = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
     if complete and not settings:
         if changed:
             warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")

@@ -1,0 +1,40 @@
+"""Adds the Python form to messages that advise an option of ``fedsim compare`` or ``fedsim run -m``."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping
+
+from fedsim.core.errors import FedsimError
+
+_OF_BOTH = {"--allow-changes": "allow_changes=True", "--jobs": "jobs="}
+
+OF_SWEEP = _OF_BOTH | {"--redo": "redo=True"}
+"""The arguments of :func:`fedsim.sweep`, by their form on the command line."""
+
+OF_COMPARE = _OF_BOTH | {
+    "overwrite=true": 'compare(study, "overwrite=true")',
+    "--better": "the key better of the study",
+    "--out": "out=",
+    "--overwrite": "overwrite=True",
+}
+"""Those of :func:`fedsim.compare`, whose ``overwrite=True`` repeats no run."""
+
+
+def with_python_forms(text: str, forms: Mapping[str, str]) -> str:
+    """Return a message that ends with the Python ``forms`` of the options that it names, unless it has them."""
+    words = re.findall(r"[\w=-]+", text)
+    if missing := [forms[each] for each in dict.fromkeys(words) if each in forms and forms[each] not in text]:
+        return f"{text} (in Python: {', '.join(missing)})"
+    return text
+
+
+@contextlib.contextmanager
+def python_forms_in_errors(forms: Mapping[str, str]) -> Iterator[None]:
+    """Within the block, apply :func:`with_python_forms` to errors. Single runs raise the same ones, without them."""
+    try:
+        yield
+    except FedsimError as error:
+        error.args = (with_python_forms(str(error), forms),)
+        raise
