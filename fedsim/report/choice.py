@@ -30,6 +30,9 @@ CRITERIA = ("final", "late", "best", "mean", "time")
 """What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean
 over virtual time, or the time to the target."""
 
+NO_VALUES = "unchanged settings"
+"""The text for the combination of an empty grid."""
+
 
 def validation_column(
     metric: str, columns: Collection[str], config: Mapping[str, Any], known_solution: bool = False
@@ -65,7 +68,12 @@ class Rank(NamedTuple):
     has_diverged: bool
     loss: float
     final_loss: float
-    values: list[tuple[int, Any]]
+    values: list[tuple[str, int, Any]]
+
+    def ties_with(self, other: Rank) -> bool:
+        """Return whether two candidates have an equal score and an equal final value, and neither has diverged."""
+        are_equal = self.loss == other.loss and self.final_loss == other.final_loss
+        return are_equal and not (self.has_diverged or other.has_diverged)
 
 
 @dataclass(frozen=True)
@@ -124,7 +132,8 @@ class Criterion:
     def rank(self, candidate: Candidate) -> Rank:
         """Return the key by which candidates are sorted."""
         runs = candidate.runs
-        values = [(0, value) if is_number(value) else (1, str(value)) for _, value in sorted(candidate.values.items())]
+        pairs = sorted(candidate.values.items())
+        values = [(key, 0, value) if is_number(value) else (key, 1, str(value)) for key, value in pairs]
         return Rank(any(map(self.has_diverged, runs)), self.loss(runs), replace(self, by="final").loss(runs), values)
 
     def has_diverged(self, run: Run) -> bool:
@@ -222,6 +231,7 @@ def choose(
     criterion: Criterion,
     warn: Warn,
     edge_remedy: Callable[[str, float, str], str] = _add_by_hand,
+    grids: Sequence[Sequence[Mapping[str, Any]]] = (),
 ) -> Choice:
     """Return the choice among the candidates of one method.
 
@@ -230,10 +240,11 @@ def choose(
 
     Args:
         label: name of the method, for warnings.
-        candidates: all have the same keys. One without runs only counts for the edges of the tried values.
+        candidates: one without runs only counts for the edges of the tried values.
         criterion: what the runs are judged by.
         warn: receives a line if the choice is doubtful, for example at the edge of the tried values.
         edge_remedy: returns the end of that line, given the key, its best value, and ``smaller`` or ``larger``.
+        grids: the values of the candidates of each grid, whose edges count; default: all are of one grid.
     """
     criterion = criterion.for_candidates(candidates)
     if failed := [values_text(each.values) for each in candidates if each.failed]:
@@ -249,8 +260,9 @@ def choose(
     elif best is not None:
         if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
+        tried = [each for grid in grids if best.values in grid for each in grid] or [each.values for each in candidates]
         for key, value in best.values.items():
-            if side := _edge(value, [each.values[key] for each in candidates]):
+            if side := edge_of(value, numbers_of(key, tried)):
                 line = f"{label}: the best {key}={value} is at the edge of the grid; {edge_remedy(key, value, side)}"
                 edge_warnings.append(line)
                 warn(line)
@@ -262,10 +274,14 @@ def is_number(value: Any) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def _edge(value: Any, tried: Sequence[Any]) -> str | None:
-    """Return ``smaller`` or ``larger`` if a number is at this end of several. 0 is no edge: it turns a setting off."""
-    numbers = {each for each in tried if is_number(each)}
-    if not is_number(value) or len(numbers) < 2 or value == 0:
+def numbers_of(key: str, tried: Iterable[Mapping[str, Any]]) -> list[float]:
+    """Return the distinct numbers that a key has in some combinations, in rising order."""
+    return sorted({each[key] for each in tried if is_number(each.get(key))})
+
+
+def edge_of(value: Any, numbers: Sequence[float]) -> str | None:
+    """Return ``smaller`` or ``larger`` if a value is this end of some numbers. A smallest 0 turns a setting off."""
+    if not is_number(value) or len(numbers) < 2 or value == min(numbers) == 0:
         return None
     return {min(numbers): "smaller", max(numbers): "larger"}.get(value)
 
@@ -287,7 +303,7 @@ def choice_table(choices: Mapping[str, Choice]) -> TextTable:
     rows = []
     for label, choice in choices.items():
         for values, score, remark in choice.rows():
-            row = [label, values, _score_text(score), str(choice.criterion), remark]
+            row = [label, values or NO_VALUES, _score_text(score), str(choice.criterion), remark]
             if has_paused:
                 row.append(_score_text(_mean(map(choice.criterion.score, choice.at_pause.get(values, ())))))
             rows.append(row)

@@ -60,5 +60,4 @@ def cases_of(study: Study) -> list[tuple[Case, Study]]:
 
 def _in_case(method: Method, case: str, chosen: Mapping[str, Mapping[str, Any]]) -> Method:
     values = chosen.get(method.label, {})
-    grid = {key: each for key, each in method.grid.items() if key not in values}
-    return replace(method, case=case, settings={**method.settings, **values}, grid=grid)
+    return replace(method, case=case, settings={**method.settings, **values}, grid=method.grid_without(values))

@@ -112,7 +112,7 @@ def claim_conditions(claim: Claim, study: Study) -> dict[str, Any]:
 def changed_conditions(claim: Claim, study: Study, old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     """Return the names of the conditions that differ, without shared settings that each run of the claim replaces."""
     methods = [each for each in study.methods if each.label in (claim.method, *claim.against)]
-    replaced = set.intersection(*({*each.settings, *each.grid} for each in methods)) | set(study.vary)
+    replaced = set.intersection(*(each.own_keys for each in methods)) | set(study.vary)
     if study.scenarios:
         labels = claim.scenarios or study.scenarios
         replaced |= set.intersection(*(set(study.scenarios[label].settings) for label in labels))

@@ -28,7 +28,7 @@ from fedsim.runs.grouping.cases import check_setting_label
 from fedsim.runs.limits import BUDGETS
 from fedsim.studies.claims import read_claims, with_fitting_claims
 from fedsim.studies.limitations import read_limitations
-from fedsim.studies.study import STUDY_KEYS, Method, Scenario, Study
+from fedsim.studies.study import STUDY_KEYS, Grid, Method, Scenario, Study
 from fedsim.studies.values import plain
 
 LIMITS = (*BUDGETS, "rounds")
@@ -127,7 +127,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         title=_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
-        extend=check_int("tuning.extend", tuning.get("extend", 0), minimum=0),
+        extend=_extend(tuning.get("extend", 0), methods),
         prune=check_bool("tuning.prune", tuning.get("prune", False)),
     )
     if (baseline := content.get("baseline")) is not None:
@@ -170,9 +170,10 @@ def _on_base(content: dict[str, Any]) -> dict[str, Any]:
 
 def _changed(old: Method, new: Method) -> dict[str, Any]:
     """Return a method as in a file. A new grid replaces an old value of its setting, and a new value an old grid."""
-    settings = {key: each for key, each in old.settings.items() if key not in new.grid}
-    grid = {key: each for key, each in old.grid.items() if key not in new.settings}
-    return {**merged(settings, new.settings), "grid": {**grid, **new.grid}, "epochs": new.epochs or old.epochs}
+    settings = {key: each for key, each in old.settings.items() if not all(key in grid for grid in new.grids)}
+    kept = replace(old, grid=old.grid_without(new.settings))
+    grids = [{**inherited, **grid} for inherited in kept.grids for grid in new.grids]
+    return {**merged(settings, new.settings), "grid": grids, "epochs": new.epochs or old.epochs}
 
 
 def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> dict[str, Any]:
@@ -270,8 +271,24 @@ def _tuning(value: Any, changes: dict[str, Any]) -> dict[str, Any]:
     """Return the section ``tuning``. Values of the command line move here from ``changes``."""
     tuning = _mapping("tuning", value)
     for key in [key for key in changes if key.startswith("tuning.")]:
-        tuning[key.removeprefix("tuning.")] = plain(changes.pop(key))
+        name, new = key.removeprefix("tuning."), plain(changes.pop(key))
+        if name.startswith("extend."):
+            named = _settings("tuning.extend", old) if isinstance(old := tuning.get("extend"), Mapping) else {}
+            name, new = "extend", named | {name.removeprefix("extend."): new}
+        tuning[name] = new
     return _mapping("tuning", tuning, ("seeds", "by", "metric", "extend", "prune"))
+
+
+def _extend(value: Any, methods: Iterable[Method]) -> int | dict[str, int]:
+    """Return ``tuning.extend``: one count for all keys, or a count for each named key."""
+    if not isinstance(value, Mapping):
+        return check_int("tuning.extend", value, minimum=0)
+    known = [key.lstrip("+") for method in methods for key in method.grid_keys]
+    counts = {key.lstrip("+"): each for key, each in _settings("tuning.extend", value).items()}
+    for key in counts:
+        if known and key not in known:
+            raise ConfigError(f"tuning.extend: {key}: is in no grid, {suggest(key, dict.fromkeys(known))}")
+    return {key: check_int(f"tuning.extend.{key}", each, minimum=0) for key, each in counts.items()}
 
 
 def _chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict[str, Any]]]:
@@ -305,17 +322,28 @@ def _methods(value: Any) -> list[Method]:
 def _method(label: str, value: Any) -> Method:
     where = f"method {label}"
     content = _labelled(where, label, value, "strategy: fedavg")
-    grid, epochs = _settings(f"{where}: grid", content.pop("grid", None)), content.pop("epochs", None)
+    grids, epochs = _grids(f"{where}: grid", content.pop("grid", None)), content.pop("epochs", None)
     settings = _settings(where, content)
-    for key, values in grid.items():
-        if not isinstance(values, list) or not values:
-            raise ConfigError(f"{where}: grid: {key}={values}: must be a list of values, such as [0.01, 0.1]")
-        if key in settings:
+    for key in settings:
+        if all(key in grid for grid in grids):
             raise ConfigError(f"{where}: {key} is in its settings and in its grid; give it once")
-        _check_distinct(f"{where}: grid: {key}", values)
-    if prod(map(len, grid.values())) > MAX_MEMBERS:
-        raise ConfigError(f"{where}: grid: has more than {MAX_MEMBERS:,} combinations, give fewer values")
-    return Method(label, settings, grid, None if epochs is None else check_int(f"{where}: epochs", epochs, minimum=1))
+    epochs = None if epochs is None else check_int(f"{where}: epochs", epochs, minimum=1)
+    return Method(label, settings, grids[0] if len(grids) == 1 else grids, epochs)
+
+
+def _grids(where: str, value: Any) -> list[Grid]:
+    """Return the grids of a method, given one or a list of them."""
+    listed = value if isinstance(value, list) else [value]
+    if isinstance(value, list) and not (value and all(isinstance(each, Mapping) for each in value)):
+        raise ConfigError(f"{where}={value}: must be a mapping such as {{local.lr: [0.01, 0.1]}}, or a list of them")
+    grids: list[Grid] = [_settings(where, each) for each in listed]
+    for key, values in (pair for grid in grids for pair in grid.items()):
+        if not isinstance(values, list) or not values:
+            raise ConfigError(f"{where}: {key}={values}: must be a list of values, such as [0.01, 0.1]")
+        _check_distinct(f"{where}: {key}", values)
+    if sum(prod(map(len, grid.values())) for grid in grids) > MAX_MEMBERS:
+        raise ConfigError(f"{where}: has more than {MAX_MEMBERS:,} combinations, give fewer values")
+    return grids
 
 
 def _budget(value: Any) -> dict[str, float]:

@@ -21,6 +21,7 @@ from fedsim.core.method_names import METHOD_NAMES
 from fedsim.data.files import TableFile
 from fedsim.devices.costs import Energy
 from fedsim.problems.labelled import LabelledProblem
+from fedsim.report.choice import values_text
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.limits import LIMITS
@@ -31,7 +32,7 @@ from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.replacements import checked_removals, overrides_of, replaced_keys, unreached_line
 from fedsim.studies.splits import brought_splits
-from fedsim.studies.study import Method, Study
+from fedsim.studies.study import Method, Study, distinct_points, point_key, points_of
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
 from fedsim.sweeps.checks import MemberChecks
@@ -92,6 +93,8 @@ class Plan:
         """The overrides that a run uses and those that it leaves out, by name and values of the grid."""
         self._replaced: dict[str, dict[str, str]] = {}
         """For each override of a replaced part, the new choice by the name of the method."""
+        self._used: dict[str, set[str]] = {}
+        """Overrides of a method that one of its runs leaves out and another one uses, by the name of the method."""
         self._metrics: dict[str, dict[str, float]] = {}
         """The metrics of the initial model, by :func:`data_key`."""
         self.folds: dict[str, Sequence[int | None]] = {}
@@ -114,6 +117,9 @@ class Plan:
                 with method.named_in_errors(), self._sparing_other_methods(method):
                     self._add(method, point)
         self._checks.forget_data()
+        self.grids = {each.name: self._distinct_grids(each) for each in self.methods}
+        """The combinations of each grid without the keys that they do not use, by the name of the method."""
+        self._name_unused_own()
         self._check_shared()
         self._leave_out_replaced()
         self._check_concurrency()
@@ -134,12 +140,23 @@ class Plan:
             runs.append(PlannedRun(f"{readable}_seed{seed}_{digest}", given, config, choices))
         return runs
 
+    def points(self, method: Method) -> list[dict[str, Any]]:
+        """Return the distinct combinations of all :attr:`grids` of a method. With only one, it is not tuned."""
+        return distinct_points(point for grid in self.grids[method.name] for point in grid)
+
+    def fitted(self, method: Method, point: Mapping[str, Any]) -> Fitted:
+        """Return the overrides that a combination uses, and those that it leaves out."""
+        return self._fitted[method.name, repr(point)]
+
     def add(self, method: Method, point: Mapping[str, Any]) -> None:
         """Check a combination beyond a method's grid, for :meth:`runs`; raise a ConfigError if it cannot run."""
         try:
             self._add(method, point)
         finally:
             self._checks.forget_data()
+        for override, error in self.fitted(method, point).dropped.items():
+            if override in overrides_of(point):
+                raise error
 
     def _add(self, method: Method, point: Mapping[str, Any]) -> None:
         """Fit and check a run. Only the loaded data show whether the inherited settings ``OF_IMAGES`` fit them."""
@@ -149,6 +166,7 @@ class Plan:
         fitted = self._fit(method, point, rejected, keep_all=first is not None and not first.dropped)
         while True:
             self._fitted[method.name, repr(point)] = before = fitted
+            self._check_unused_own(method, point)
             try:
                 return self._check(method, point)
             except ConfigError as error:
@@ -156,6 +174,53 @@ class Plan:
                 fitted = self._fit(method, point, rejected)
                 if fitted.kept == before.kept:
                     raise
+
+    def _unused_own(self, method: Method, point: Mapping[str, Any]) -> dict[str, ConfigError]:
+        """Return the overrides of the method itself that a combination leaves out, with the error of a single run."""
+        own = overrides_of({**method.settings, **point})
+        return {override: error for override, error in self.fitted(method, point).dropped.items() if override in own}
+
+    def _check_unused_own(self, method: Method, point: Mapping[str, Any]) -> None:
+        """Reject a setting of a method that none of its combinations uses. Those of all cases count for a grid."""
+        used = self._used.setdefault(method.name, set())
+        for override, error in self._unused_own(method, point).items():
+            copies = [method]
+            if override in overrides_of(point):
+                copies = [each for each in self.methods if each.label == method.label]
+            others = (self._fit(each, other, ()) for each in copies for other in each.points)
+            if override not in used and not any(override in each.kept for each in others):
+                raise error
+            used.add(override)
+
+    def _distinct_grids(self, method: Method) -> list[list[dict[str, Any]]]:
+        """Return the entry of :attr:`grids` for a method."""
+        short: dict[Any, dict[str, Any]] = {}
+        of_runs: dict[Any, dict[str, Any]] = {}
+        for point in method.points:
+            unused = set(map(key_of, self._unused_own(method, point)))
+            short[point_key(point)] = used = {key: value for key, value in point.items() if key_of(key) not in unused}
+            self._fitted.setdefault((method.name, repr(used)), self.fitted(method, point))
+            if used != point:
+                of_runs.setdefault(self._identity(method, used), used)
+        if of_runs:  # with topology: [ring, grid], a server method keeps the default `ring`, and would run twice
+            short = {key: of_runs.get(self._identity(method, point), point) for key, point in short.items()}
+        return [distinct_points(short[point_key(point)] for point in points_of(grid)) for grid in method.grids]
+
+    def _identity(self, method: Method, point: Mapping[str, Any]) -> Any:
+        return member_key(*self.composer.settings(self.fitted(method, point).kept)[:2])
+
+    def _name_unused_own(self) -> None:
+        """Name the choices that leave out a setting of their method."""
+        found: dict[tuple[str, str], dict[str, ConfigError]] = {}
+        for method in self.methods:
+            for point in method.points:
+                unused = {key_of(override): error for override, error in self._unused_own(method, point).items()}
+                choices = values_text({key: each for key, each in point.items() if key in GROUPS and key not in unused})
+                for key, error in unused.items():
+                    found.setdefault((method.label, key), {})[choices or method.case or "a part of the grid"] = error
+        for (label, key), who in found.items():
+            self.notes.append(f"{label}: {left_out_line([key], who, who.values())}")
+            self._warn_now(self.notes[-1])
 
     @contextlib.contextmanager
     def _sparing_other_methods(self, method: Method) -> Iterator[None]:
@@ -183,7 +248,7 @@ class Plan:
     def _fit(
         self, method: Method, point: Mapping[str, Any], rejected: Collection[str], keep_all: bool = False
     ) -> Fitted:
-        """Return the overrides of a run, without its seed and without the shared settings that it has no use for."""
+        """Return the overrides of a run, without its seed and without the settings that it has no use for."""
         study = self._studies[method.case]
         own = {**(ONE_EPOCH if method.epochs else {}), **method.settings, **point}
         own |= {"rounds": method.epochs} if method.epochs else study.budget
@@ -210,7 +275,8 @@ class Plan:
             overrides += without_federation(settings, self.composer)
         if keep_all:
             return Fitted(overrides, {}, None)
-        return fit(overrides, self.composer, may_drop={key_of(key) for key in shared}.__contains__)
+        optional = [*shared, *point, *(method.settings if method.grid else ())]
+        return fit(overrides, self.composer, may_drop=set(map(key_of, optional)).__contains__)
 
     def _check_shared(self) -> None:
         """Reject a setting of the study or a scenario that no method can use, and name those that leave one out."""
@@ -283,7 +349,7 @@ class Plan:
 
     def _check_varied(self, key: str, values: Sequence[Any]) -> None:
         """Reject a value that changes no method, and name the methods that are the same for all values."""
-        fixed = [each for each in self.methods if key in (*each.settings, *each.grid)]
+        fixed = [each for each in self.methods if key in each.own_keys]
         others = [each for each in self.methods if each not in fixed]
         unused: set[str] = set()
         for override in (f"{key}={value_text(value)}" for value in values):
@@ -367,14 +433,14 @@ class Plan:
         """Record the folds of a method, given the source of its data."""
         if not isinstance(data, TableFile):
             self.folds[method.name] = [None]
-        elif keys := sorted(method.grid.keys() & {"data.folds", "data.fold", "data.test_share"}):
+        elif keys := sorted(set(method.grid_keys) & {"data.folds", "data.fold", "data.test_share"}):
             raise ConfigError(f"grid: {keys[0]}: changes the test rows, and cannot be tuned; write it under settings")
         else:
             self.folds[method.name] = range(data.folds) if data.folds and data.fold is None else [None]
 
     def _check_label(self, method: Method, strategy: str) -> None:
         """Warn of a method that has the name of a strategy, but does not choose it."""
-        if strategy == "flower" or "strategy" in (*method.settings, *method.grid, *self.study.vary):
+        if strategy == "flower" or "strategy" in (*method.settings, *method.grid_keys, *self.study.vary):
             return
         for choice, name in METHOD_NAMES.items():
             if method.label.lower() in (choice, name.lower()) and choice != strategy:

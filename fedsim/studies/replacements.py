@@ -52,7 +52,7 @@ def replaced_keys(
     of_base, own = study.method_layers.get(method.label, ({}, method.settings))
     if "strategy" in settings:  # shared settings are written for the methods' strategies, and not for the default
         file = {"strategy": settings["strategy"], **file}
-    checked = {*(typed.keys() - of_scenario.keys() - of_base.keys()), *study.vary, *own, *method.grid}
+    checked = {*(typed.keys() - of_scenario.keys() - of_base.keys()), *study.vary, *own, *method.grid_keys}
     with distrusting(REMEDY) if is_wary else contextlib.nullcontext(), contextlib.suppress(ConfigError):
         new = composer.parts(overrides_of(settings))
         found = left_out([base, file, typed, of_scenario, of_base], new, parts_of, rejected)
@@ -123,8 +123,8 @@ def unreached_line(study: Study, key: str, value: Any, methods: Sequence[Method]
     labels: dict[str, None] = {}
     for method in methods:
         of_base, of_file = study.method_layers.get(method.label, ({}, {}))
-        is_inherited = key in of_base and key not in of_file and key not in method.grid
-        differs = key in method.grid or method.settings.get(key, value) != value
+        is_inherited = key in of_base and key not in of_file and key not in method.grid_keys
+        differs = key in method.grid_keys or method.settings.get(key, value) != value
         if is_users and differs and (study.is_included or is_inherited):
             labels[method.label] = None
     if not labels:

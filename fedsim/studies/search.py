@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from fedsim.configuration.constructors import takes_fractions
 from fedsim.core.errors import ConfigError
-from fedsim.report.choice import Candidate, Choice, Criterion, choose, is_number, values_text
+from fedsim.report.choice import Candidate, Choice, Criterion, choose, edge_of, is_number, numbers_of, values_text
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.studies.plan import Plan, PlannedRun
-from fedsim.studies.study import Method, in_fold
+from fedsim.studies.study import Method, Study, in_fold, point_key
 
 KEPT_SHARE = 0.25
 """The share of a grid's combinations that go on after the pause, rounded up."""
@@ -27,12 +28,17 @@ class Trial:
 
     values: Mapping[str, Any]
     planned: Sequence[PlannedRun]
-    extends: str | None = None
-    """The key whose new value it tries; None for a combination of the grid."""
+    is_added: bool = False
+    """Whether an extension has made it."""
     at_pause: Candidate | None = None
     result: Candidate | None = None
     """Its complete runs; None if it was not given the whole budget."""
     is_pruned: bool = False
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is to get the whole budget next."""
+        return self.result is None and not self.is_pruned
 
     def candidate(self, runs: Mapping[str, Run]) -> Candidate:
         """Return the trial with its own runs of those given by name. The missing ones have failed."""
@@ -48,87 +54,179 @@ class Search:
         self.name = in_fold(method.name, fold)
         self._plan = plan
         self._fold = fold
-        self.trials = [self._trial(point) for point in method.points]
-        self._kept = max(FEWEST_KEPT, math.ceil(KEPT_SHARE * len(self.trials)))
-        self._next_best: list[Trial] = []
-        """The pruned trials that had not diverged at the pause, the best first."""
-        self._rejected: dict[tuple[str, float], str] = {}
-        """Why no value could be added, by key and outermost value."""
-
-    def _trial(self, values: Mapping[str, Any], extends: str | None = None) -> Trial:
-        return Trial(values, self._plan.runs(self.method, values, self._plan.study.tuning_seeds, self._fold), extends)
+        self._trials: dict[frozenset[tuple[str, str]], Trial] = {}
+        self.grids = [
+            GridSearch([self._trial(point) for point in points], plan.study, self._added_trial)
+            for points in plan.grids[method.name]
+        ]
 
     @property
-    def has_numbers(self) -> bool:
-        """Whether the grid has a key that can be extended."""
-        return any(len(self._numbers(key)) > 1 for key in self.method.grid)
+    def trials(self) -> list[Trial]:
+        """The trials of all grids. Grids that have the same combination share its trial."""
+        return list(self._trials.values())
+
+    def _trial(self, values: Mapping[str, Any], is_added: bool = False) -> Trial:
+        if (key := point_key(values)) not in self._trials:
+            planned = self._plan.runs(self.method, values, self._plan.study.tuning_seeds, self._fold)
+            self._trials[key] = Trial(values, planned, is_added)
+        return self._trials[key]
+
+    def _added_trial(self, values: Mapping[str, Any]) -> Trial:
+        self._plan.add(self.method, values)
+        return self._trial(values, is_added=True)
 
     def open_trials(self) -> list[Trial]:
         """Return the trials that are to get the whole budget next."""
-        return [each for each in self.trials if each.result is None and not each.is_pruned]
+        return [each for each in self.trials if each.is_open]
+
+    def prunable_trials(self) -> list[Trial]:
+        """Return the trials that belong only to grids which are large enough for pruning."""
+        spared = {each for grid in self.grids if len(grid.trials) <= FEWEST_KEPT for each in grid.trials}
+        return [each for each in self.trials if each not in spared]
 
     def prune(self, criterion: Criterion) -> None:
-        """Prune the paused trials that are not among the best. Those that have ended by the pause cost no more."""
+        """Prune the paused trials that are among the best of no grid. Those that have ended by then cost no more."""
         paused = {each: each.at_pause for each in self.trials if each.at_pause and not each.at_pause.failed}
         criterion = criterion.for_candidates(paused.values())
-        ranks = {trial: criterion.rank(candidate) for trial, candidate in paused.items()}
-        for trial in sorted(ranks, key=ranks.__getitem__)[self._kept :]:
-            trial.is_pruned = not all(run.finished for run in paused[trial].runs)
-            if trial.is_pruned and not ranks[trial].has_diverged:
-                self._next_best.append(trial)
+        kept = {trial for grid in self.grids for trial in grid.best_at_pause(grid.trials, criterion)}
+        for trial, candidate in paused.items():
+            trial.is_pruned = trial not in kept and not all(run.finished for run in candidate.runs)
 
     def advance(self, criterion: Criterion) -> None:
         """Open further trials, if the results so far call for any."""
-        best = self.choice(criterion).best
-        is_usable = best is not None and not criterion.rank(best).has_diverged
-        if not is_usable and self._next_best:  # pruning must not leave a method with only its unstable settings
-            for trial in self._next_best[: self._kept]:
-                trial.is_pruned = False
-            del self._next_best[: self._kept]
-        elif best is not None:
-            values = dict(best.values)
-            if not is_usable:  # the scores of diverged runs are noise, and a tie goes to the smaller values
-                values |= {key: self._numbers(key)[0] for key in values if is_number(values[key])}
-            self._extend(values)
-
-    def _numbers(self, key: str) -> list[float]:
-        return sorted({each.values[key] for each in self.trials if is_number(each.values[key])})
-
-    def _extend(self, best: Mapping[str, Any]) -> None:
-        """Add one trial beyond an end. With two at once, neither would have the best value of the other's key."""
-        for key, value in best.items():
-            numbers = self._numbers(key)
-            if not is_number(value) or len(numbers) < 2 or value not in (numbers[0], numbers[-1]):
-                continue
-            if sum(each.extends == key for each in self.trials) >= self._plan.study.extend:
-                continue
-            if value == numbers[0]:
-                numbers.reverse()
-            try:
-                values = {**best, key: next_value(numbers, takes_fractions(self.trials[0].planned[0].config, key))}
-                self._plan.add(self.method, values)
-            except ConfigError as error:
-                self._rejected[key, value] = str(error)
-            else:
-                self.trials.append(self._trial(values, key))
-                return
+        criterion = criterion.for_candidates(each.result for each in self.trials if each.result)
+        for grid in self.grids:
+            grid.advance(criterion)
 
     def choice(self, criterion: Criterion, warn: Warn = lambda _: None) -> Choice:
         """Return the choice among the trials that had the whole budget. Pruned ones are candidates without runs."""
         candidates = [each.result or Candidate(each.values, []) for each in self.trials]
+        grids = [[each.values for each in grid.trials] for grid in self.grids]
         return replace(
-            choose(self.method.name, candidates, criterion, warn, self._edge_remedy),
-            added=[each.values for each in self.trials if each.extends],
+            choose(self.method.name, candidates, criterion, warn, self._edge_remedy, grids),
+            added=[each.values for each in self.trials if each.is_added],
             pruned=[each.values for each in self.trials if each.is_pruned],
             at_pause={values_text(each.values): each.at_pause.runs for each in self.trials if each.at_pause},
         )
 
     def _edge_remedy(self, key: str, value: float, side: str) -> str:
-        if reason := self._rejected.get((key, value)):
-            return f"tuning.extend has stopped there ({reason})"
-        if self._plan.study.extend:
+        for grid in self.grids:
+            if reason := grid.ends.get((key, value)):
+                return f"tuning.extend has stopped there ({reason})"
+        if self._plan.study.extensions(key):
             return f"add a {side} value, or raise tuning.extend"
+        if self._plan.study.extend:
+            return f"add a {side} value, or name this key under tuning.extend"
         return f"add a {side} value, or let the study do so with tuning.extend=3"
+
+
+class GridSearch:
+    """The decisions within one grid.
+
+    Args:
+        trials: its combinations.
+        study: says how far each key may be extended.
+        trial_for: returns the trial of a further combination, or raises a ConfigError if that cannot run.
+    """
+
+    def __init__(self, trials: Sequence[Trial], study: Study, trial_for: Callable[[Mapping[str, Any]], Trial]) -> None:
+        self.trials = list(trials)
+        self.ends: dict[tuple[str, float], str] = {}
+        """Why no value was added, by key and outermost value."""
+        self._study = study
+        self._trial_for = trial_for
+        self._kept = max(FEWEST_KEPT, math.ceil(KEPT_SHARE * len(trials)))
+        self._extensions: Counter[str] = Counter()
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether the grid has a key that may be extended."""
+        keys = {key for each in self.trials for key in each.values}
+        return any(self._study.extensions(key) and len(self._numbers(key)) > 1 for key in keys)
+
+    def best_at_pause(self, trials: Sequence[Trial], criterion: Criterion) -> list[Trial]:
+        """Return those of some trials that go on: the best at the pause, and all that tie with the last of them."""
+        ranks = {each: criterion.rank(each.at_pause) for each in trials if each.at_pause and not each.at_pause.failed}
+        ranked = sorted(ranks, key=ranks.__getitem__)
+        best, others = ranked[: self._kept], ranked[self._kept :]
+        return best + [each for each in others if ranks[each].ties_with(ranks[best[-1]])]
+
+    def advance(self, criterion: Criterion) -> None:
+        """Open further trials, if the results so far call for any."""
+        # An added combination may have its result from another grid. Then the next step follows at once.
+        while not any(each.is_open for each in self.trials):
+            best = next(iter(self._ranked(criterion)), None)
+            if going_on := self._going_on(best, criterion):
+                for trial in going_on:
+                    trial.is_pruned = False
+            elif best is None or not self._extend(best, criterion):
+                return
+
+    def _ranked(self, criterion: Criterion) -> list[Candidate]:
+        """Return the results without a failed run, the best first."""
+        results = (each.result for each in self.trials if each.result and not each.result.failed)
+        return sorted(results, key=criterion.rank)
+
+    def _going_on(self, best: Candidate | None, criterion: Criterion) -> list[Trial]:
+        """Return the pruned trials that get the whole budget after all."""
+        pruned = [each for each in self.trials if each.is_pruned]
+        if best is None or criterion.rank(best).has_diverged:  # pruning must not leave only the unstable settings
+            stable = [each for each in pruned if each.at_pause and not criterion.rank(each.at_pause).has_diverged]
+            if stable or best is None:
+                return self.best_at_pause(stable, criterion)
+        neighbours = [each for key in best.values for each in self._neighbours(best.values, key)]
+        return [each for each in pruned if each.values in neighbours]
+
+    def _numbers(self, key: str) -> list[float]:
+        return numbers_of(key, [each.values for each in self.trials])
+
+    def _neighbours(self, values: Mapping[str, Any], key: str) -> list[dict[str, Any]]:
+        """Return the combinations that are one step away in a key; they need not have a trial."""
+        if not is_number(values[key]):
+            return []
+        numbers = self._numbers(key)
+        smaller = [each for each in numbers if each < values[key]]
+        larger = [each for each in numbers if each > values[key]]
+        return [{**values, key: each} for each in (*smaller[-1:], *larger[:1])]
+
+    def _extend(self, best: Candidate, criterion: Criterion) -> bool:
+        """Add at most one trial, and return whether there is one. Of two, neither would have the other's best value."""
+        values = dict(best.values)
+        if criterion.rank(best).has_diverged:  # the scores of diverged runs are noise
+            values |= {key: self._numbers(key)[0] for key in values if is_number(values[key])}
+        for key, value in values.items():
+            numbers = self._numbers(key)
+            side = edge_of(value, numbers)
+            if side is None or not self._study.extensions(key):
+                continue
+            if side == "smaller":
+                numbers.reverse()
+            if self._is_flat(key, value, numbers[-2], criterion):
+                self.ends[key, value] = f"it ties with {numbers[-2]}"
+                continue
+            if self._extensions[key] == self._study.extensions(key):
+                continue
+            config = next(each for each in self.trials if each.result is best).planned[0].config
+            try:
+                trial = self._trial_for({**values, key: next_value(numbers, takes_fractions(config, key))})
+            except ConfigError as error:
+                self.ends[key, value] = str(error)
+            else:
+                self.trials.append(trial)
+                self._extensions[key] += 1
+                return True
+        return False
+
+    def _is_flat(self, key: str, end: float, inner: float, criterion: Criterion) -> bool:
+        """Return whether the end of a key ties with the next inner value.
+
+        The best combination that was tried with both decides, because one that another key has added has no such twin.
+        """
+        results = self._ranked(criterion)
+        for outer in (each for each in results if each.values.get(key) == end):
+            for twin in (each for each in results if each.values == {**outer.values, key: inner}):
+                return criterion.rank(outer).ties_with(criterion.rank(twin))
+        return False
 
 
 def next_value(numbers: Sequence[float], has_fractions: bool = False) -> float:

@@ -49,5 +49,8 @@ def brought_splits(study: Study) -> dict[str, Any]:
 
 def _values(study: Study, shared: Mapping[str, Any], key: str) -> list[Any]:
     """Return the values that a setting has in the runs of all methods."""
-    of_methods = (method.grid.get(key, [merged(shared, method.settings).get(key)]) for method in study.methods)
-    return [each for values in of_methods for each in values]
+    values: list[Any] = []
+    for method in study.methods:
+        for grid in method.grids:
+            values += grid.get(key, [merged(shared, method.settings).get(key)])
+    return values

@@ -120,7 +120,7 @@ def _continued(run: PlannedRun) -> PlannedRun:
 
 def _index_columns(plan: Plan) -> list[str]:
     """Return the settings that get a column in ``index.csv``."""
-    keys = [key for each in plan.methods for key in (*each.settings, *each.grid)]
+    keys = [key for each in plan.methods for key in (*each.settings, *each.grid_keys)]
     if any(folds[0] is not None for folds in plan.folds.values()):
         keys.append("data.fold")
     keys += [*(key for each in plan.study.scenarios.values() for key in each.settings), *plan.study.vary]

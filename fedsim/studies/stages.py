@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.report.choice import values_text
+from fedsim.report.choice import NO_VALUES, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
@@ -58,7 +58,7 @@ class Stages:
         by = default_criterion(self.study, self.folder, self.plan.rerun)
         self.study = with_criterion(self.study, by)
         record = first_plan(self.study, self.folder, self.plan.rerun)
-        if any(len(each.points) > 1 for each in self.plan.methods):
+        if any(len(self.plan.points(each)) > 1 for each in self.plan.methods):
             record = record._replace(default_by=by)
             record.write(self.folder)  # the tuning may be stopped
         study, caveats = with_marks(self.study, record)
@@ -70,8 +70,8 @@ class Stages:
         self.failed += tuning_runs.failed.values()
         chosen = {}
         for method in self.plan.methods:
-            if len(method.points) == 1:
-                chosen[method.name] = method.points[0]
+            if len(points := self.plan.points(method)) == 1:
+                chosen[method.name] = points[0]
             for name in (in_fold(method.name, fold) for fold in self.plan.folds[method.name]):
                 if name in choices and (best := choices[name].best) is not None:
                     chosen[name] = dict(best.values)
@@ -93,7 +93,7 @@ class Stages:
         ]
         seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
         notes = [
-            f"{label}: {values_text(chosen[label])}, chosen by {each.criterion} with {seeds}, "
+            f"{label}: {values_text(chosen[label]) or NO_VALUES}, chosen by {each.criterion} with {seeds}, "
             f"among {len(each.candidates)} trials"
             for label, each in choices.items()
             if label in chosen

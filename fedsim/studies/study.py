@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
@@ -16,6 +16,9 @@ STUDY_KEYS = (
     "vary", "chosen", "in_a_row", "rank_by", "title", "claims", "limitations",
 )  # fmt: skip
 
+Grid = Mapping[str, Sequence[Any]]
+"""The values to try, by dotted key."""
+
 CLAIM_KEYS = ("text", "method", "against", "by", "scenario", "changed")
 
 
@@ -26,14 +29,14 @@ class Method:
     Attributes:
         label: its name in tables and figures.
         settings: its own settings by dotted key, which take precedence over the shared ones.
-        grid: the values to try, by dotted key.
+        grid: one grid, or several whose union is tried.
         epochs: the budget of a reference line; None for other methods.
         case: label of the case to which this copy of the method belongs.
     """
 
     label: str
     settings: Mapping[str, Any]
-    grid: Mapping[str, Sequence[Any]]
+    grid: Grid | Sequence[Grid]
     epochs: int | None = None
     case: str = ""
 
@@ -43,14 +46,29 @@ class Method:
         return label_in(self.label, self.case)
 
     @property
+    def grids(self) -> Sequence[Grid]:
+        """Its grids; without any, an empty one."""
+        return [self.grid] if isinstance(self.grid, Mapping) else self.grid
+
+    @property
+    def grid_keys(self) -> list[str]:
+        """The keys that any of its grids has."""
+        return list(dict.fromkeys(key for grid in self.grids for key in grid))
+
+    @property
     def own_keys(self) -> set[str]:
-        """The keys for which the method does not get a shared value."""
-        return {*self.settings, *self.grid}
+        """The keys for which no run of the method gets a shared value."""
+        return {*self.settings, *(key for key in self.grid_keys if all(key in grid for grid in self.grids))}
 
     @property
     def points(self) -> list[dict[str, Any]]:
-        """All combinations of the grid's values; without a grid one empty combination."""
-        return [dict(zip(self.grid, values, strict=True)) for values in product(*self.grid.values())]
+        """All distinct combinations of its grids' values; without a grid one empty combination."""
+        return distinct_points(point for grid in self.grids for point in points_of(grid))
+
+    def grid_without(self, keys: Collection[str]) -> Grid | Sequence[Grid]:
+        """Return :attr:`grid` without some keys."""
+        grids = [{key: values for key, values in grid.items() if key not in keys} for grid in self.grids]
+        return grids[0] if isinstance(self.grid, Mapping) else grids
 
     @contextlib.contextmanager
     def named_in_errors(self) -> Iterator[None]:
@@ -122,11 +140,15 @@ class Study:
     has_default_tuning: bool = field(default=False, compare=False, repr=False)
     """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
     limitations: Sequence[Limitation] = field(default=(), compare=False)
-    extend: int = 0
-    """How many values the tuning may add to each key of a grid."""
+    extend: int | Mapping[str, int] = 0
+    """How many values the tuning may add to each key of a grid, or to the named keys."""
     prune: bool = False
     is_included: bool = field(default=False, compare=False, repr=False)
     """Whether the file is one of fedsim's."""
+
+    def extensions(self, key: str) -> int:
+        """Return how many values the tuning may add to a key of a grid."""
+        return self.extend.get(key.lstrip("+"), 0) if isinstance(self.extend, Mapping) else self.extend
 
     @property
     def search_options(self) -> dict[str, Any]:
@@ -145,7 +167,7 @@ class Study:
         for each in self.methods:
             settings = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
             if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
-                methods[each.label] = settings | {"grid": dict(each.grid)}
+                methods[each.label] = settings | {"grid": each.grid}
                 tuning = {"seeds": list(self.tuning_seeds), "by": self.by, "metric": self.tuning_metric}
                 tuning |= self.search_options
             elif all(label_in(each.label, case) in chosen for case in cases):
@@ -165,6 +187,24 @@ class Study:
         texts = self.title, claims, [vars(each) if each.when else each.text for each in self.limitations]
         entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, *texts), strict=True)
         return {key: value for key, value in entries if value}
+
+
+def points_of(grid: Grid) -> list[dict[str, Any]]:
+    """Return all combinations of a grid's values."""
+    return [dict(zip(grid, values, strict=True)) for values in product(*grid.values())]
+
+
+def point_key(point: Mapping[str, Any]) -> frozenset[tuple[str, str]]:
+    """Return what identifies a combination, in any order of its keys."""
+    return frozenset((key, repr(value)) for key, value in point.items())
+
+
+def distinct_points(points: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the first of each set of equal combinations."""
+    distinct: dict[frozenset[tuple[str, str]], dict[str, Any]] = {}
+    for point in points:
+        distinct.setdefault(point_key(point), point)
+    return list(distinct.values())
 
 
 def in_fold(name: str, fold: int | None) -> str:

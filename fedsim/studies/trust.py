@@ -44,7 +44,7 @@ def check_names(study: Study, given: Mapping[str, Any]) -> None:
     for method in study.methods:
         with method.named_in_errors():
             _check(method.settings.items())
-            _check((key, each) for key, values in method.grid.items() for each in values)
+            _check((key, each) for grid in method.grids for key, values in grid.items() for each in values)
 
 
 def _check(settings: Iterable[tuple[str, Any]], where: str = "") -> None:

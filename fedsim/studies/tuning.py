@@ -15,6 +15,7 @@ from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.search import FEWEST_KEPT, Search, Trial
 from fedsim.studies.stage_runs import StageRuns
 from fedsim.studies.study import Study
+from fedsim.studies.values import value_text
 
 PAUSE_SHARE = 0.25
 """The share of the budget after which runs are compared for pruning."""
@@ -32,7 +33,7 @@ class Tuning:
         self._runs = runs
         self._warn = warn
         self._cases = [case for case, _ in plan.cases]
-        tuned = [each for each in plan.methods if len(each.points) > 1]
+        tuned = [each for each in plan.methods if len(plan.points(each)) > 1]
         self._searches = [Search(plan, method, fold) for method in tuned for fold in plan.folds[method.name]]
         self._criteria: dict[str, Criterion] = {}
         """By the label of each case that has results."""
@@ -43,12 +44,11 @@ class Tuning:
         Raises:
             FedsimError: if all runs have failed.
         """
-        if self._study.extend and not any(each.has_numbers for each in self._searches):
-            self._warn(
-                f"tuning.extend={self._study.extend}: has no effect; give a method a grid of two numbers or more"
-            )
+        if self._study.extend and not any(grid.can_grow for each in self._searches for grid in each.grids):
+            extend = value_text(self._study.extend)
+            self._warn(f"tuning.extend={extend}: has no effect; give a method a grid of two numbers or more")
         if self._study.prune:
-            self._prune([each for each in self._searches if len(each.trials) > FEWEST_KEPT])
+            self._prune([each for each in self._searches if each.prunable_trials()])
         if not self._searches:
             return {}
         while trials := [trial for each in self._searches for trial in each.open_trials()]:
@@ -67,7 +67,7 @@ class Tuning:
                 f"tuning.prune=true: has no effect; give a method a grid of more than {FEWEST_KEPT} combinations"
             )
             return
-        trials = [trial for each in searches for trial in each.trials]
+        trials = [trial for each in searches for trial in each.prunable_trials()]
         paused = self._runs.until(Pause(PAUSE_SHARE, self._study.tuning_metric or self._study.metric), _planned(trials))
         for trial in trials:
             trial.at_pause = trial.candidate(paused)
@@ -148,7 +148,7 @@ class Tuning:
             if len(folds) > 1:
                 text += f" in {len(folds)} folds"
             counts = {
-                "added": sum(each.extends is not None for each in trials),
+                "added": sum(each.is_added for each in trials),
                 "pruned": sum(each.is_pruned for each in trials),
             }
             if details := ", ".join(f"{count} {word}" for word, count in counts.items() if count):

@@ -121,11 +121,11 @@ def test_a_grid_grows_by_validation_data_until_its_best_values_are_inside():
     assert result.chosen["M"] == {"strategy.a": 16, "strategy.b": 2}
     assert not result.failed
     assert not [line for line in result.report.warnings if "edge" in line]
-    assert sum("pruned at" in run.describe() for run in fedsim.load("out/tuning")) == 2
+    assert sum("pruned at" in run.describe() for run in fedsim.load("out/tuning")) == 1
     WRITE(result)
     table = Path("out/tuning.md").read_text()
-    assert (table.count("added"), table.count("stopped")) == (3, 2)
-    assert "Tuning trials: M 7 (3 added, 2 pruned)." in repr(make_report("out"))
+    assert (table.count("added"), table.count("stopped")) == (3, 1)
+    assert "Tuning trials: M 7 (3 added, 1 pruned)." in repr(make_report("out"))
     assert "Tuning trials: M 7" in Path("out/report.md").read_text()
 
 
