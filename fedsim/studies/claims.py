@@ -35,6 +35,8 @@ def with_fitting_claims(study: Study, stated: Study) -> Study:
     Raises:
         ConfigError: naming the claim and its wrong key.
     """
+    if study.has_default_seed and stated.has_default_seed:  # other final seeds are named as such
+        stated = replace(stated, tuning_seeds=study.tuning_seeds)
     claims, warnings = [], []
     for number, claim in enumerate(study.claims, 1):
         if (misfit := _misfit(claim, study)) is None:

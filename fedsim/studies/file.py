@@ -51,7 +51,15 @@ ELSEWHERE = {
 }
 """Settings of a run that methods cannot have, with the reason."""
 
+IMPORT_KEYS = ("classes", "python_path")
+"""The keys that :mod:`fedsim.studies.imports` reads."""
+
 FIRST_TUNING_SEED = 100
+
+
+def default_tuning_seed(final_seeds: Iterable[int]) -> int:
+    """Return the tuning seed of a new folder."""
+    return max(FIRST_TUNING_SEED, max(final_seeds) + 1)
 
 
 def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
@@ -65,7 +73,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     Raises:
         ConfigError: naming the wrong key.
     """
-    content = _mapping("study", plain(content), (*STUDY_KEYS, "base"))
+    content = _mapping("study", plain(content), (*STUDY_KEYS, "base", *IMPORT_KEYS))
     stated = study = _study(content, changes)
     if (study.claims or study.title) and "claims" not in changes:
         with contextlib.suppress(ConfigError):  # a file may be complete only with the command line
@@ -110,7 +118,8 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         budget={} if has_budgets and budget is None else _budget(budget),
         methods=methods,
         seeds=seeds,
-        tuning_seeds=_seeds("tuning.seeds", tuning.get("seeds", [max(FIRST_TUNING_SEED, max(seeds) + 1)])),
+        tuning_seeds=_seeds("tuning.seeds", tuning.get("seeds", [default_tuning_seed(seeds)])),
+        has_default_seed="seeds" not in tuning,
         by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
         has_default_tuning="by" not in tuning and tuning.get("metric") is None,
         targets=_targets(content.get("target")),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -72,6 +72,7 @@ class StudyResult:
         choices: for each tuned method all tried settings with their runs, by label.
         failed: the runs that have failed, as paths within the folder.
         cases: each scenario with each value of the varied setting, and its final runs.
+        chosen_text: the text of ``chosen.yaml``; default: the study with the chosen values, without any imports.
     """
 
     study: Study
@@ -81,6 +82,7 @@ class StudyResult:
     choices: Mapping[str, Choice]
     failed: Sequence[str]
     cases: Sequence[Case] = ()
+    chosen_text: str = ""
 
     @property
     def reports(self) -> Mapping[str, Report]:
@@ -122,12 +124,12 @@ class StudyResult:
         texts = {
             GROUP_LIST: json.dumps(folders, indent=1) + "\n",
             CASE_LIST: case_list(self.cases),
-            CHOSEN_FILE: yaml_text(
-                self.study.with_values(self.chosen, [case.label for case, _ in cases_of(self.study)])
-            ),
+            CHOSEN_FILE: self.chosen_text
+            or yaml_text(self.study.with_values(self.chosen, [case.label for case, _ in cases_of(self.study)])),
         }
         if self.choices:
-            texts[TUNING_FILE] = as_markdown([choice_table(self.choices)])
+            table = replace(choice_table(self.choices), notes=[f"Tuned with {self.study.tuning_seeds_text}."])
+            texts[TUNING_FILE] = as_markdown([table])
         elif is_output(self.path, TUNING_FILE):
             (self.path / TUNING_FILE).unlink()
         for name, text in texts.items():

@@ -13,6 +13,7 @@ from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, print_warning
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.cases import cases_of
+from fedsim.studies.chosen_file import chosen_text
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
 from fedsim.studies.launch import folders_of
@@ -60,6 +61,8 @@ class Stages:
         record = first_plan(self.study, self.folder, self.plan.rerun)
         if any(len(self.plan.points(each)) > 1 for each in self.plan.methods):
             record = record._replace(default_by=by)
+            if self.study.has_default_seed:
+                record = record._replace(default_seed=self.study.tuning_seeds[0])
             record.write(self.folder)  # the tuning may be stopped
         study, caveats = with_marks(self.study, record)
         for line in (*self.plan.warnings, *caveats):
@@ -91,7 +94,7 @@ class Stages:
             for case, alone in cases_of(study)
             if (own := {each.label: groups[each.name] for each in alone.methods if each.name in groups})
         ]
-        seeds = f"seed{'s' if len(study.tuning_seeds) > 1 else ''} {', '.join(map(str, study.tuning_seeds))}"
+        seeds = study.tuning_seeds_text
         notes = [
             f"{label}: {values_text(chosen[label]) or NO_VALUES}, chosen by {each.criterion} with {seeds}, "
             f"among {len(each.candidates)} trials"
@@ -102,7 +105,8 @@ class Stages:
         notes += [*self.plan.notes, *left_out_notes(study.limitations, groups)]
         report = report_of_cases(cases, self._print_unless_shown, self.warnings, notes, caveats=caveats)
         record._replace(warnings=self.warnings, notes=notes, caveats=caveats, failed=self._lost).write(self.folder)
-        return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases)
+        text = chosen_text(study, self.plan, chosen)
+        return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases, text)
 
     def _runs_of(self, stage: str) -> StageRuns:
         return StageRuns(self.plan, self.folder / stage, self.launch, self._warn, self.allow_changes)

@@ -145,6 +145,13 @@ class Study:
     prune: bool = False
     is_included: bool = field(default=False, compare=False, repr=False)
     """Whether the file is one of fedsim's."""
+    has_default_seed: bool = field(default=False, compare=False, repr=False)
+    """Whether ``tuning.seeds`` is not given. A folder then keeps the seed with which it was tuned."""
+
+    @property
+    def tuning_seeds_text(self) -> str:
+        """For example ``seed 100`` or ``seeds 7, 8``."""
+        return f"seed{'s' if len(self.tuning_seeds) > 1 else ''} {', '.join(map(str, self.tuning_seeds))}"
 
     def extensions(self, key: str) -> int:
         """Return how many values the tuning may add to a key of a grid."""

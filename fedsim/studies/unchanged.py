@@ -46,6 +46,7 @@ def _stamp(result: StudyResult, html: bool) -> str:
         vars(result.study),
         case_list(result.cases),
         result.chosen,
+        result.chosen_text,
         result.failed,
         report.warnings,
         report.notes,

@@ -24,6 +24,7 @@ class StudyRecord(NamedTuple):
         targets: the target of each scenario as a text, from before the first final result.
         claims: the conditions of each claim from that time.
         default_by: the default of ``tuning.by`` in this folder; empty before its first tuning, and before 0.7.0.
+        default_seed: the default of ``tuning.seeds`` in this folder; None until it is tuned with one, and before 0.9.0.
     """
 
     warnings: Sequence[str] = ()
@@ -33,6 +34,7 @@ class StudyRecord(NamedTuple):
     targets: Mapping[str, str] = {}
     claims: Mapping[str, Mapping[str, str]] = {}
     default_by: str = ""
+    default_seed: int | None = None
 
     @classmethod
     def read(cls, folder: Path) -> StudyRecord:
@@ -45,6 +47,7 @@ class StudyRecord(NamedTuple):
             and isinstance(record.failed, list | tuple)
             and all(_are_texts(each) and len(each) == 4 for each in record.failed)
             and isinstance(record.claims, dict)
+            and isinstance(record.default_seed, int | None)
             and all(isinstance(each, dict) for each in (record.targets, *record.claims.values()))
         ):
             raise ConfigError(f"{path}: is damaged; delete it, and run the study again")
