@@ -39,7 +39,7 @@ starts from the state of its client's update in the buffer."""
 OLD_RULE = dict.fromkeys(("buffered_state", "peers", "python_peers", "gossip", "dpsgd"), ("0.1.0", "0.2.0"))
 """Runs that began with a rule of these releases that is corrected since, so that they differ from new runs."""
 
-SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"}
+SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"}
 """The releases since which the order of sums has not changed."""
 
 
@@ -274,7 +274,7 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
     assert manifests(f"{name}/complete") == complete
     assert main(["compare", f"{name}.yaml", f"out={name}/stopped", "--allow-changes"]) == 0
     assert manifests(f"{name}/stopped").items() > begun.items()
-    assert sum("run resumed at" in path.read_text() for path in Path(f"{name}/stopped").glob("*/*/run.log")) == 1
+    assert sum("run resumed at" in path.read_text() for path in Path(f"{name}/stopped").glob("final/*/run.log")) == 1
     assert len(manifests(f"{name}/stopped")) == len(complete)
     for path in complete:
         # A name ends with a hash of all settings, of which a new run may have more.

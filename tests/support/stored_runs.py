@@ -13,7 +13,7 @@ names of all choices, ``pages.txt``, the pages of the manual, and the archive ``
 - ``sweep``: the ``SWEEP`` with seed 0 complete, seed 1 stopped, and seed 2 not started.
 - ``study/complete`` and ``study/stopped``: the ``STUDY``. The stopped one has its tuning and one final run complete,
   the second one stopped, and two not started.
-- ``folds/complete`` and ``folds/stopped``: the same for the study ``FOLDS``.
+- ``folds/complete`` and ``folds/stopped``: the same for the study ``FOLDS``; ``pruned`` has ``PRUNED``.
 - the inputs of the runs: tables, partitions, graphs, and tiny pretrained models.
 """
 
@@ -47,6 +47,8 @@ from fedsim.devices.availability import Markov
 from fedsim.devices.costs import Energy
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.devices.edge_servers import Edges
+from fedsim.devices.edges import EdgeFile
+from fedsim.devices.network import LognormalNetwork
 from fedsim.optimizers import AdamW, StepDecay
 from fedsim.problems.models import Mlp
 from fedsim.runs.monitoring.tracking import LiveProgress
@@ -61,7 +63,7 @@ from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
-from support import corrected_method, given_method, own_method, text_tasks
+from support import carrying_method, corrected_method, given_method, own_method, text_tasks
 from support.releases import ARCHIVE, pack
 
 SIZE = "clients=6 rounds=6"
@@ -135,7 +137,7 @@ COMMANDS = {
 PRETRAINED = {"chat": "llama", "tags": "bert"}
 """Runs with a model of Hugging Face, and the folders of their models."""
 
-MIDWAY = {"gossip", "buffered", "buffered_state", "energy", "busy_server", "online_peers", "unbiased"}
+MIDWAY = {"gossip", "buffered", "buffered_state", "energy", "busy_server", "online_peers", "unbiased", "python_push"}
 """Runs that are stopped within a gossip step, or with updates in the buffer and others in flight."""
 
 STUDY = {
@@ -162,7 +164,13 @@ FOLDS = {
     },
 }  # fmt: skip
 
-STUDIES = {"study": STUDY, "folds": FOLDS}
+PRUNED = STUDY | {
+    "budget": {"rounds": 8},
+    "tuning": {"prune": True, "extend": 1},
+    "methods": {"FedAvg": {"strategy": "fedavg", "grid": {"local.lr": [0.001, 0.002, 0.004]}}},
+}
+
+STUDIES = {"study": STUDY, "folds": FOLDS, "pruned": PRUNED}
 
 SWEEP = f"{QUADRATIC} cohort=3 strategy=fedbuff strategy.buffer_size=2"
 
@@ -219,6 +227,14 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
     },
     "python_given": lambda: {"strategy": given_method.Scripted(argparse.Namespace(rate=1.0), [])},
     "python_corrected": lambda: {"strategy": corrected_method.Tightening(corrected_method.Pulled(lr=np.float64(0.05)))},
+    "python_push": lambda: {
+        "strategy": carrying_method.PushSum(topology=EdgeFile("arrows.csv", directed=True)),
+        "system": fedsim.System(network=LognormalNetwork(), availability=Markov()),
+        "cohort": 6,
+    },
+    "python_tracking": lambda: {"strategy": carrying_method.Tracking(), "compression": fedsim.TopK(0.5), "cohort": 6},
+    "python_short": lambda: {"strategy": FedAvg(carrying_method.Short(steps=4))},
+    "python_rho": lambda: {"strategy": carrying_method.RisingRho()},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
@@ -267,9 +283,9 @@ def stopped_command(words: str, stop: Callable[[Any], None] = stop) -> None:
 def make_study(name: str) -> None:
     launch = Launch.__call__
 
-    def launch_and_stop(self: Launch, runs: Any, folder: Path, columns: Any) -> None:
+    def launch_and_stop(self: Launch, runs: Any, folder: Path, columns: Any, pause: Any = None) -> None:
         if folder.name == "tuning":
-            return launch(self, runs, folder, columns)
+            return launch(self, runs, folder, columns, pause)
         launch(self, runs[:1], folder, columns)
         stopped_command(" ".join([*runs[1].overrides, f"out={folder / runs[1].name}"]))
         raise KeyboardInterrupt
@@ -292,6 +308,7 @@ def make_inputs() -> None:
     Path("survival.csv").write_text("site,a,b,days,died\n" + "".join(lines))
     Path("parts.json").write_text(json.dumps({client: list(range(client, 78, 6)) for client in range(6)}))
     Path("graph.adjlist").write_text("0 1 2 3\n1 2\n3 4 5\n4 5\n")
+    Path("arrows.csv").write_text("from,to\n0,1\n1,2\n2,3\n3,4\n4,5\n5,0\n0,3\n")
     Path("named.json").write_text(json.dumps({name: list(range(at, 78, 6)) for at, name in enumerate("fbdace")}))
     Path("named.adjlist").write_text("a b c d\nb c\nd e f\ne f\n")
     text_tasks.rows(30)[["messages", "words", "tags"]].to_json("texts.jsonl", orient="records", lines=True)
@@ -308,7 +325,7 @@ def make_runs() -> None:
     for name in PROGRAMS:
         simulate(name, out=f"complete/{name}")
         with contextlib.suppress(KeyboardInterrupt):
-            simulate(name, out=f"stopped/{name}", observer=stop)
+            simulate(name, out=f"stopped/{name}", observer=stop_midway if name in MIDWAY else stop)
     with contextlib.suppress(KeyboardInterrupt):
         simulate("python_given", strategy=given_method.Freezing(), out="frozen", observer=stop)
     assert main(["run", "-m", *SWEEP.split(), "seed=0", "out=sweep"]) == 0
