@@ -260,13 +260,18 @@ def choose(
     elif best is not None:
         if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
-        tried = [each for grid in grids if best.values in grid for each in grid] or [each.values for each in candidates]
-        for key, value in best.values.items():
-            if side := edge_of(value, numbers_of(key, tried)):
-                line = f"{label}: the best {key}={value} is at the edge of the grid; {edge_remedy(key, value, side)}"
-                edge_warnings.append(line)
-                warn(line)
+        for key, side in _edges(best.values, grids or [[each.values for each in candidates]]).items():
+            value = best.values[key]
+            line = f"{label}: the best {key}={value} is at the edge of the grid; {edge_remedy(key, value, side)}"
+            edge_warnings.append(line)
+            warn(line)
     return Choice(candidates, criterion, best, tuple(edge_warnings))
+
+
+def _edges(best: Mapping[str, Any], grids: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, str]:
+    """Return the side of each key in which a combination is at an edge of the grids that have it."""
+    tried = [each for grid in grids if best in grid for each in grid]
+    return {key: side for key, value in best.items() if (side := edge_of(value, numbers_of(key, tried)))}
 
 
 def is_number(value: Any) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import re
 from collections.abc import Iterator, Mapping
 
-from fedsim.core.errors import FedsimError
+from fedsim.core.errors import ConfigError
 
 _OF_BOTH = {"--allow-changes": "allow_changes=True", "--jobs": "jobs="}
 
@@ -32,9 +32,9 @@ def with_python_forms(text: str, forms: Mapping[str, str]) -> str:
 
 @contextlib.contextmanager
 def python_forms_in_errors(forms: Mapping[str, str]) -> Iterator[None]:
-    """Within the block, apply :func:`with_python_forms` to errors. Single runs raise the same ones, without them."""
+    """Within the block, apply :func:`with_python_forms` to rejections. Single runs share their texts."""
     try:
         yield
-    except FedsimError as error:
+    except ConfigError as error:
         error.args = (with_python_forms(str(error), forms),)
         raise
