@@ -212,6 +212,7 @@ class RERCE(Strategy):
 
     no_server_reason = "takes the mean of models and adds no step"
     sends_other_models = True
+    no_transfer_reason = "silent replies are only published so that their clients keep x_k; the model uses the uploads"
     local_rule: ClassVar[type[ProximalStep]] = ProximalStep
     """The rule that wraps the user's ``local``."""
 

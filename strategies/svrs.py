@@ -114,6 +114,7 @@ class SVRS(Strategy):
 
     all_clients_participate = sends_other_models = True
     not_private = ("the first client, which is the server",)
+    no_transfer_reason = "only the first client has such tasks, and it is the server"
 
     def __init__(self, dissimilarity: float = 1.0, solver_steps: int = 20, solver_lr: float = 0.1) -> None:
         super().__init__()

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client import TensorSpec
@@ -26,7 +27,7 @@ from fedsim.problems import Problem
 
 CHANNEL_STATE = (
     "feedback_vectors", "received_updates", "clients_model", "client_versions", "peer_copies", "last_step",
-    "honest_updates", "accountant", "further_peer_copies",
+    "honest_updates", "accountant", "further_peer_copies", "gossip_edges",
 )  # fmt: skip
 """Attributes of a channel that checkpoints contain."""
 
@@ -112,6 +113,8 @@ class Channel:
         """``h`` of the gossip steps, ``[clients, d]``; None before the first step."""
         self.further_peer_copies: dict[int, Tensor] = {}
         """The same for the further vectors of a step, by their number from 1."""
+        self.gossip_edges: NDArray[np.int64] | None = None
+        """``dst * clients + src`` of the edges that have carried all differences so far; None before the first step."""
         self.last_step = layout.zeros() if self.attackers else torch.zeros(0)
         """The last change of the server's model, ``[d]``. Free riders send it. Empty without attackers."""
         self.honest_updates: deque[dict[str, Tensor]] = deque(maxlen=remembered_updates)

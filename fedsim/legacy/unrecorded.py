@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
+
+from fedsim.core.errors import FedsimError
+from fedsim.core.gaps import MESSAGES, UNSENT
 
 _MEASURES = {
     "classes": ("cross_entropy", "accuracy"), "sequence": ("cross_entropy", "accuracy"),
@@ -28,6 +32,30 @@ def derived_attributes(values: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(values.get("cohort"), int) and isinstance(values.get("clients"), int):
         found["cohort"] = min(values["cohort"], values["clients"])
     return found
+
+
+def unrecorded_gaps(run: Any, not_covered: tuple[str, ...]) -> tuple[str, ...]:
+    """Return what the tables of a ``Run`` show to have bypassed ``privacy=gaussian``. Releases before 0.9.0 list none.
+
+    Args:
+        run: a run with client-level privacy.
+        not_covered: the gaps that it has recorded.
+    """
+    gaps = []
+    with suppress(FedsimError, OSError, LookupError, TypeError, ValueError):  # a table is missing or damaged
+        messages = run.links[run.links["src"] >= 0]
+        if "the losses that select clients" in not_covered:
+            messages = messages[messages["tag"] != "loss"]
+        if len(messages):
+            gaps.append(MESSAGES)
+        # These two and their subclasses declare today why such results need no noise.
+        is_svrs = "the first client, which is the server" in not_covered or run.setting("strategy.dissimilarity")
+        is_rerce = run.setting("strategy.downlink_noise") is not None
+        if run.setting("privacy.noise_by") == "client" and not (is_svrs or is_rerce):
+            applied = run.events[run.events["outcome"] == "applied"]
+            if (applied["up_bytes"] == 0).any():
+                gaps.append(UNSENT)
+    return tuple(gaps)
 
 
 def privacy_entry(config: Mapping[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:

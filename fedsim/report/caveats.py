@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from fedsim.core.gaps import BYPASSED
 from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
 from fedsim.report.comparison import Comparison
 from fedsim.report.data_use import data_use_warnings
@@ -38,7 +39,7 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
-            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run)):
+            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run), *_of_bypasses(run)):
                 affected[line][label] = None
             if (fold := fold_of(run)) and run.clock != "wall" and run.guarantee is not None:
                 affected[_spent_by_folds(fold[1])][label] = None
@@ -52,6 +53,12 @@ def run_warnings(groups: Groups) -> list[str]:
     lines = [f"{named_groups(list(labels))}: {line}" for line, labels in affected.items()]
     lines += [*_pooled_warnings(groups), *data_use_warnings(groups)]
     return [*data_findings(groups), *lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+
+
+def _of_bypasses(run: Run) -> list[str]:
+    """Return the run's warnings about a codec or an attack that has missed some messages."""
+    lines = run.summary.get(BYPASSED)
+    return list(map(str, lines)) if isinstance(lines, list) else []
 
 
 def _of_determinism(run: Run) -> Iterator[str]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from fedsim.core.costs import BACKHAUL
 from fedsim.report.run_metrics import how_diverged
@@ -30,7 +30,7 @@ from fedsim.report.targets import (
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.grouping.groups import Groups, Interval, over_seeds, without_references
-from fedsim.runs.guarantee import Guarantee, guarantee_of
+from fedsim.runs.guarantee import Guarantee
 
 
 def backhaul_of(comparison: Comparison, label: str, target: Target) -> dict[str, Interval]:
@@ -109,8 +109,12 @@ def compare(groups: Groups, targets: Sequence[Target], baselines: Mapping[str, s
 
 def _weakest_guarantee(runs: Sequence[Run]) -> Guarantee | None:
     """Return the guarantee with the largest epsilon, or one whose epsilon does not hold; None without privacy."""
-    guarantees = [each for run in runs if (each := guarantee_of(run.config, run.summary))]
-    return max(guarantees, key=lambda each: (each.neighbours is None, each.epsilon), default=None)
+    guarantees = [each for run in runs if (each := run.guarantee)]
+    if not guarantees:
+        return None
+    weakest = max(guarantees, key=lambda each: (each.neighbours is None, each.epsilon))
+    gaps = dict.fromkeys(name for each in guarantees for name in each.not_covered)  # they may differ between seeds
+    return replace(weakest, not_covered=tuple(gaps))
 
 
 def _worst_tenth(runs: Sequence[Run], target: Target) -> Interval:

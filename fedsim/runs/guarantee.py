@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from fedsim.legacy.unrecorded import privacy_entry
+from fedsim.legacy.unrecorded import privacy_entry, unrecorded_gaps
 
 EXAMPLE = "example"
 """The neighbours of ``privacy=examples``."""
@@ -65,6 +66,13 @@ class Guarantee:
         finite = self.epsilon if math.isfinite(self.epsilon) else None
         entry = {**asdict(self), "epsilon": finite, "not_covered": list(self.not_covered)}
         return {key: value for key, value in entry.items() if key != "earlier_runs" or value}
+
+
+def with_unrecorded_gaps(guarantee: Guarantee, run: Any) -> Guarantee:
+    """Return the guarantee of a ``Run`` with the gaps that its release has not noticed."""
+    if guarantee.neighbours == EXAMPLE or not re.match(r"0\.[1-8]\.", str(run.manifest.get("fedsim"))):
+        return guarantee
+    return replace(guarantee, not_covered=(*guarantee.not_covered, *unrecorded_gaps(run, guarantee.not_covered)))
 
 
 def guarantee_of(config: Mapping[str, Any], summary: Mapping[str, Any]) -> Guarantee | None:

@@ -19,7 +19,7 @@ from fedsim.core.log import LINK_COLUMNS, METRIC_COLUMNS, PERSONAL, read_table
 from fedsim.legacy.group_settings import NameWithSettings, SettingsWithName
 from fedsim.runs.cells import run_html
 from fedsim.runs.choice_names import chosen_name
-from fedsim.runs.guarantee import Guarantee, guarantee_of
+from fedsim.runs.guarantee import Guarantee, guarantee_of, with_unrecorded_gaps
 from fedsim.runs.meanings import has_private_layers, is_evaluated_at_sites, may_train_on_test_set, metric_title
 from fedsim.runs.parts import EXECUTION_KEYS
 from fedsim.runs.pause_marks import pause_status
@@ -320,7 +320,8 @@ class Run:
     @property
     def guarantee(self) -> Guarantee | None:
         """Epsilon, delta and the definition of privacy that holds; None for a run without privacy."""
-        return guarantee_of(self.config, self.summary)
+        recorded = guarantee_of(self.config, self.summary)
+        return recorded and with_unrecorded_gaps(recorded, self)
 
     def describe(self) -> str:
         """Return one line with the reason why the run ended, its time, updates and bytes, and one metric."""

@@ -78,6 +78,8 @@ class Account:
 
     key: ClassVar[str | None] = None
     """Its entry in checkpoints; None if it has no state of its own."""
+    may_be_new: ClassVar[bool] = False
+    """Whether a checkpoint may lack this entry, because another release or other code of the user has written it."""
     column: ClassVar[str | None] = None
     """The name of its :meth:`total`, which has an optional row in :data:`fedsim.core.costs.COSTS`; None for none."""
 
@@ -94,8 +96,17 @@ class Account:
     def on_task_resume(self, sim: AccountedRun, task: LiveTask) -> None:
         """Called when a paused task goes on, before its planned times are moved."""
 
+    def on_local_result(self, sim: AccountedRun, task: LiveTask) -> None:
+        """Called when a task with ``transfer=False`` has its result, before the strategy gets it."""
+
     def on_task_close(self, sim: AccountedRun, task: LiveTask, outcome: str) -> None:
         """Called when a task gets its row in ``events``."""
+
+    def on_direct_read(self, sim: AccountedRun, what: str) -> None:
+        """Called when the ``"losses"`` or the ``"state"`` of a client are read without a declaration or a message."""
+
+    def on_transfer_start(self, sim: AccountedRun, transfer: Transfer) -> None:
+        """Called before the messages of ``fed.send`` or ``fed.exchange`` are sent."""
 
     def on_transfer_end(self, sim: AccountedRun, transfer: Transfer, arrived_bytes: NDArray[np.int64]) -> None:
         """Called when messages get their rows in ``links``."""
@@ -158,7 +169,7 @@ class Account:
         return vars(self)
 
     def restore(self, sim: AccountedRun, snapshot: Any) -> None:
-        """Load a state, after all other parts of the run have theirs. Without a :attr:`key`, the state is empty."""
+        """Load a state, after all other parts of the run have theirs. Without an entry, the state is empty."""
         vars(self).update(snapshot)
 
 
@@ -185,7 +196,10 @@ class Accounts:
         """The accounts that have a limit in this run, by its name."""
         self.on_tasks_start = overriding("on_tasks_start")
         self.on_task_resume = overriding("on_task_resume")
+        self.on_local_result = overriding("on_local_result")
         self.on_task_close = overriding("on_task_close")
+        self.on_direct_read = overriding("on_direct_read")
+        self.on_transfer_start = overriding("on_transfer_start")
         self.on_transfer_end = overriding("on_transfer_end")
         self.on_availability = overriding("on_availability")
         self.on_clock_advance = overriding("on_clock_advance")
@@ -209,4 +223,7 @@ class Accounts:
     def restore(self, sim: AccountedRun, snapshot: Mapping[str, Any]) -> None:
         """Load the entries of :meth:`snapshot`."""
         for each in self.all:
-            each.restore(sim, {} if each.key is None else snapshot[each.key])
+            if each.key is None or (each.may_be_new and each.key not in snapshot):
+                each.restore(sim, {})
+            else:
+                each.restore(sim, snapshot[each.key])

@@ -300,6 +300,8 @@ class Simulation(AccountedRun):
 
     @override
     def example_losses(self, client: int) -> NDArray[np.float64]:
+        if not self.selection.reads_losses:
+            self._note_read("losses")
         model = self.channel.download(client, self.current, self.version)[0]
         sharing = self.problem.sharing
         if sharing is not None:
@@ -470,17 +472,24 @@ class Simulation(AccountedRun):
 
     @override
     def state(self, client: int, name: str) -> Tensor:
+        self._note_read("state")
         return self.tasks.client_states.copy(client, name)
 
     @override
     def client_states(self, name: str) -> dict[int, Tensor]:
         states = self.tasks.client_states
         copies = states.copies(name)
+        if copies:
+            self._note_read("state")
         if states.stored and not copies and name != "own":  # `Strategy.own_models` reads it with any local rule
             names = {each for client in states.stored for each in states.stored[client]}
             text = f"fed.client_states({name!r}): no client has this entry so far; {suggest(name, names)}"
             self.announce(text, "unknown entries of the clients' state")
         return copies
+
+    def _note_read(self, what: str) -> None:
+        for call in self.accounts.on_direct_read:
+            call(self, what)
 
     @override
     def states_on_demand(self, name: str) -> Mapping[int, Tensor]:

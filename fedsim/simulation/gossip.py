@@ -129,6 +129,25 @@ def _warn_of_lost_mass(sim: RunState, weights: Tensor, among_online: Tensor) -> 
         )
 
 
+def check_edges(sim: RunState, src: NDArray[np.int64], dst: NDArray[np.int64]) -> None:
+    """Reject a compressed step in which a peer would mix with a copy ``h`` of which it has missed a difference.
+
+    All copies change in every step, so an edge may be left out for good, but none may be added or come back.
+    """
+    channel = sim.channel
+    if not channel.compression.active:
+        return
+    edges, before = dst * sim.clients + src, channel.gossip_edges
+    if before is not None and not np.array_equal(edges, before) and len(new := np.setdiff1d(edges, before)):
+        receiver, sender = divmod(new.item(0), sim.clients)
+        raise ConfigError(
+            f"compression={type(channel.compression).__name__}: needs the same edges in every gossip step, but peer "
+            f"{receiver} of {type(sim.strategy).__name__} now mixes with peer {sender}, whose earlier differences it "
+            "has missed; take a fixed graph, or leave compression out"
+        )
+    channel.gossip_edges = edges
+
+
 def mixed_parts(
     sim: RunState, parts: dict[str, Tensor], weights: Tensor, keep_variance: bool, in_place: bool,
     peers: NDArray[np.int64] | None,

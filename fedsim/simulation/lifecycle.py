@@ -447,6 +447,9 @@ class Lifecycle:
                 payload = self._receive_narrow(task, task.units, payload, result)
         if task.arguments.transfer:  # compressed downloads only contain what has changed since this version
             sim.channel.client_versions[task.client] = task.version
+        else:
+            for call in sim.accounts.on_local_result:
+                call(sim, task)
         if task.id in self.client_states.waiting.revoked:
             self._reject_unasked([task])
             return

@@ -27,7 +27,15 @@ from fedsim.core.event_queue import LONGEST, NS, Phase, to_ns
 from fedsim.core.log import LINK_COLUMNS, Log
 from fedsim.federation import SERVER, Gossip
 from fedsim.simulation.accounts import AccountedRun
-from fedsim.simulation.gossip import checked_parts, mixed_parts, one_matrix, part_bytes, step_result, step_weights
+from fedsim.simulation.gossip import (
+    check_edges,
+    checked_parts,
+    mixed_parts,
+    one_matrix,
+    part_bytes,
+    step_result,
+    step_weights,
+)
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.peer_links import PeerLinks
 from fedsim.simulation.shared_link import Flow, SharedLink
@@ -92,6 +100,8 @@ class Links:
             payload, gossip=False, tag=tag, src=sender, dst=receiver, nbytes=nbytes, sent_at=sim.queue.now,
             duration=duration, late=late,
         )  # fmt: skip
+        for call in sim.accounts.on_transfer_start:
+            call(sim, transfer)
         if self._server_link.is_limited and SERVER in (src, dst):
             self._transfers[transfer] = None
             self._share(transfer)
@@ -132,6 +142,7 @@ class Links:
         sparse = weights.to_sparse().coalesce()
         dst, src = sparse.indices()[:, sparse.values() != 0].numpy()
         dst, src = dst[dst != src], src[dst != src]
+        check_edges(sim, src, dst)
         tensors = mixed_parts(sim, parts, weights, keep_variance, in_place, peers)
         rows = torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
         if len(rows) < sim.clients == given and not sim.channel.compression.active:
@@ -143,6 +154,8 @@ class Links:
             tensors, gossip=True, tag=tag, src=src, dst=dst, nbytes=nbytes, sent_at=sim.queue.now,
             duration=duration, late=late,
         )  # fmt: skip
+        for call in sim.accounts.on_transfer_start:
+            call(sim, transfer)
         self._start(transfer)
 
     def open_gossip_steps(self) -> int:

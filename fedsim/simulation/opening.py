@@ -10,7 +10,6 @@ from fedsim.core.costs import BACKHAUL, limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.energy import Meter
-from fedsim.simulation.own_rounds import OwnRounds
 from fedsim.simulation.privacy_accounts import ClientPrivacy
 
 
@@ -29,9 +28,9 @@ class Backhaul(Account):
         return sim.backhaul_bytes()
 
 
-ACCOUNTS: list[type[Account]] = [OwnRounds, Meter, Backhaul, ClientPrivacy]
+ACCOUNTS: list[type[Account]] = [Meter, Backhaul, ClientPrivacy]
 """The accounts that a new run may have, in the order of their columns. ``ExamplePrivacy`` is added later, when the
-run's private steps are planned."""
+run's private steps are planned, and so are those that only check a strategy."""
 
 
 def open_accounts(sim: AccountedRun) -> list[Account]:

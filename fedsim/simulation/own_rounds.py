@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Self, cast
+from typing import Any, Self, cast
 
 import numpy as np
 from typing_extensions import override
@@ -24,6 +24,13 @@ _METHODS_AFTER_DRAW = ("schedule", "dispatch", "steps_of_round", "local_steps")
 class OwnRounds(Account):
     """Checks each round before its tasks are sent, and so before they spend privacy."""
 
+    key = "own_rounds"
+    may_be_new = True
+
+    def __init__(self) -> None:
+        self.unchecked: StartedRound | None = None
+        """The round after the last one. Its tasks are only used if the run is extended."""
+
     @classmethod
     @override
     def of(cls, sim: AccountedRun) -> Self | None:
@@ -41,7 +48,9 @@ class OwnRounds(Account):
             sim.special_cases.add(RATE_AFTER_DRAW)
         if round.needed_updates > len(round.drawn):
             sim.special_cases.add(LARGER_ROUND)
-        if sim.round != sim.limits.rounds:  # the tasks after the last round are never used
+        if sim.round == sim.limits.rounds:
+            self.unchecked = round
+        else:
             _check_planned_number(sim, round)
             _check_target(sim, round)
         accountant = sim.channel.accountant
@@ -51,6 +60,15 @@ class OwnRounds(Account):
                 f"round.sampling=binomial: epsilon holds for a random cohort, but {type(strategy).__name__}.dispatch "
                 "has chosen other clients; set round.sampling=fixed"
             )
+
+    @override
+    def restore(self, sim: AccountedRun, snapshot: Any) -> None:
+        super().restore(sim, snapshot)
+        limit = sim.limits.rounds
+        if self.unchecked is not None and (limit is None or sim.round < limit):
+            _check_planned_number(sim, self.unchecked)
+            _check_target(sim, self.unchecked)
+            self.unchecked = None
 
 
 def _check_planned_number(sim: AccountedRun, round: StartedRound) -> None:

@@ -75,7 +75,9 @@ class Strategy(Overridable, Recorded):
     miss a round, so devices that go offline or drop out are rejected."""
     sends_to_peers: ClassVar[bool] = False
     """True if clients send their models to each other by ``fed.send``, and no updates to the server. Compression, noise
-    and attacks that change updates are then rejected, because they would have no effect."""
+    and attacks that change updates are then rejected before the run, and not only noticed at the first message."""
+    no_transfer_reason: ClassVar[str | None] = None
+    """Why the published replies of tasks with ``transfer=False`` need no noise, codec or attack; None if they do."""
     mixing_columns_sum_to_one: bool = False
     """True if gossip steps keep the sum of the vectors, as in push-sum: the columns of the mixing matrix sum to 1, its
     rows need not, and a sender keeps the share of an offline receiver. Each step reads this when it begins."""

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 import torch
-from support import hashes
+from support import hashes, interrupted
+from support.bypassing import as_of_release
 from support.graphs import matrix, simulate
 
 import fedsim
@@ -11,6 +12,7 @@ from fedsim.communication.compression import TopK
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.devices.availability import Markov
 from fedsim.devices.network import ConstantNetwork
+from fedsim.runs.grouping.corrections import corrections_since
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.topology import Ring
 
@@ -193,6 +195,55 @@ def test_a_codec_compresses_each_vector_alone_and_no_weight():
     top_x, top_y = (v * (v.abs() == v.abs().amax(1, keepdim=True)) for v in (x, y))
     torch.testing.assert_close(mixed, tuple(v + (W @ h - h) / 2 for v, h in [(x, top_x), (w, w), (y, top_y)]))
     assert set(ended.links.bytes) == {2 * codec.nbytes(fedsim.Quadratic(5).layout) + 8}
+
+
+class Scheduled(fedsim.Peers):
+    """Gossips with the given matrices, one in each round."""
+
+    def __init__(self, *matrices):
+        super().__init__(fedsim.LocalSGD(steps=1))
+        self.matrices = matrices
+
+    def mix(self, fed, models):
+        self.exchange(fed, models, self.matrices[self.finished])
+
+
+PAIRS = torch.block_diag(*[torch.full((2, 2), 0.5)] * 2)
+ALONE = torch.eye(4)
+ONE_WAY = (ALONE + ALONE.roll(1, 0)) / 2
+
+
+@pytest.mark.repeats_except(2)
+@pytest.mark.parametrize(
+    ("matrices", "is_complete"),
+    [
+        ((W, PAIRS, W), False),
+        ((W, (W + ALONE) / 2, PAIRS), True),
+        ((PAIRS, PAIRS, W), False),
+        ((ALONE, ALONE, PAIRS), False),
+        ((ONE_WAY, ONE_WAY, ONE_WAY.T), False),
+    ],
+)
+def test_compressed_gossip_needs_all_earlier_messages_of_an_edge(matrices, is_complete, tmp_path):
+    def resumed():
+        def start(**more):
+            return simulate(Scheduled(*matrices), 4, 3, compression=TopK(), **more)
+
+        return interrupted(start, tmp_path / "run", lambda sim: sim.round == 2)
+
+    if is_complete:
+        assert resumed().summary["round"] == 3
+    else:
+        with pytest.raises(ConfigError, match="whose earlier differences it has missed"):
+            resumed()
+
+
+@pytest.mark.repeats
+@pytest.mark.parametrize("matrices", [(W, W), (PAIRS, W)])
+def test_reports_can_tell_such_runs_of_earlier_releases(matrices, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.simulation.links.check_edges", lambda *args: None)
+    done = simulate(Scheduled(*matrices), 4, 2, compression=TopK(), out=tmp_path / "run")
+    assert len(corrections_since(as_of_release(done.path, "0.8.0"))) == (matrices[0] is PAIRS)
 
 
 def test_compressed_steps_at_the_same_time_get_a_warning(caplog):

@@ -6,12 +6,14 @@ import pkgutil
 import numpy as np
 import pytest
 import torch
+from support.bypassing import as_of_release
 from support.changing_rules import GrowingRounds
 
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.optimizers import ExponentialDecay
 from fedsim.simulation import method_attributes
+from fedsim.simulation.own_rounds import OwnRounds
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold_m import ScaffoldMomentum
 
@@ -58,6 +60,26 @@ def test_noise_that_was_planned_for_a_cohort_rejects_more(privacy):
 def test_other_noise_allows_it(noise_by, cohort):
     run = simulate(GrowingRounds(weighting="uniform"), cohort=cohort, privacy=fedsim.GaussianNoise(noise_by=noise_by))
     assert sizes(run) == [2, 3, 4, 5]
+
+
+@pytest.mark.repeats_except(1)
+@pytest.mark.parametrize("is_old", [False, True])
+def test_an_extended_run_checks_the_round_after_its_old_end(is_old, tmp_path, monkeypatch):
+    def run(rounds, **more):
+        more |= {"privacy": fedsim.GaussianNoise(), "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+        method, stop = GrowingRounds(weighting="uniform"), fedsim.Stop(rounds=rounds)
+        return fedsim.simulate(method, fedsim.Quadratic(), stop=stop, clients=8, cohort=3, out=tmp_path / "run", **more)
+
+    run(1)
+    with monkeypatch.context() as patch:
+        if is_old:
+            patch.setattr(OwnRounds, "key", None)
+        assert sizes(run(2, resume=True)) == [2, 3]
+    if is_old:
+        as_of_release(tmp_path / "run", "0.8.0")
+    with pytest.raises(fedsim.ConfigError, match=r"cohort=3: GrowingRounds\.dispatch has given 4 tasks"):
+        run(3, resume=True, allow_changes=is_old)
+    assert sizes(fedsim.load(tmp_path / "run")) == [2, 3]
 
 
 class First(FedAvg):

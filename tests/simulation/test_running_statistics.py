@@ -28,9 +28,12 @@ from fedsim.aggregation.robust import (
 )
 from fedsim.core.vectors import Layout
 from fedsim.data.partitions import Natural
+from fedsim.devices.compute import UniformCompute
+from fedsim.devices.edge_servers import Edges
 from fedsim.simulation.statistics import RunningStatistics
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.hierfavg import HierFAVG
 
 SITE = torch.arange(140) % 7
 Y = torch.arange(140) % 2
@@ -139,3 +142,47 @@ def test_a_deployment_warns_and_combines_statistics_as_a_simulation(
     run = deployed(grid)
     assert "set strategy.weighting=uniform" in caplog.text
     assert difference(run.model, simulated(grid, speeds).model) <= 1e-6
+
+
+class OwnModels(FedAvg):
+    """FedAvg with all clients, each of which starts from a model that the strategy keeps."""
+
+    def start(self, fed: Any) -> None:
+        self.own = fed.model.repeat(fed.clients, 1)
+
+    def dispatch(self, fed: Any, clients: Any) -> list[int]:
+        return fed.dispatch(clients, start=self.own[clients])
+
+    def aggregate(self, fed: Any, replies: Any) -> Tensor:
+        if self.jobs["train"].uploads == "model":
+            trained = [reply["model"] for reply in replies]
+        else:
+            trained = [self.own[reply.client] + reply["delta"] for reply in replies]
+        self.own[:] = sum(each / len(trained) for each in trained)
+        return self.own[0]
+
+
+def with_batch_norm(strategy: fedsim.Strategy, momentum: float = 0.1, **more: Any) -> fedsim.Run:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4, momentum=momentum), nn.Linear(4, 2))
+    problem = fedsim.Classification((X, Y), model, fedsim.data.Iid(), validation=0)
+    return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=7, cohort=7, **more)
+
+
+@pytest.mark.repeats_except(1)
+@pytest.mark.parametrize(("uploads", "momentum", "warns"), [("delta", 0.1, 1), ("model", 0.1, 0), ("delta", 0.0, 0)])
+def test_own_models_learn_the_statistics_or_get_a_warning(
+    uploads: str, momentum: float, warns: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    rule = fedsim.LocalSGD(steps=2)
+    run = with_batch_norm(OwnModels(rule.replace(uploads=uploads), "uniform"), momentum)
+    assert caplog.text.count('replace(uploads="model")') == warns
+    if not warns:
+        torch.testing.assert_close(run.model, with_batch_norm(FedAvg(rule, "uniform"), momentum).model)
+
+
+@pytest.mark.repeats
+def test_an_edge_that_still_has_the_first_model_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    system = fedsim.System(UniformCompute(), edges=Edges(count=3))
+    with_batch_norm(HierFAVG(edge_rounds=4, cloud="buffered", buffer_size=2), system=system)
+    assert "initial BatchNorm statistics" not in caplog.text

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 from typing_extensions import override
 
 from fedsim.client.numbers import is_admm
@@ -20,6 +21,7 @@ from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import Status
 from fedsim.strategy import ClientTerms, Peers, Strategy, Synchronous
+from fedsim.strategy.synchronous import StartedRound
 
 _TERMS = {
     "_FedADMM__terms": "terms_of_theta",
@@ -55,6 +57,8 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     if is_before_0_8:
         _add_last_penalty(sim, tasks)
         state["special_cases"] = [LARGER_ROUND] if _await_whole_round(sim.strategy, state) else []
+    if "own_rounds" in new and "own_rounds" not in state and state["stopped"] == "rounds":
+        state["own_rounds"] = {"unchecked": _last_round(sim, state)}
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
     yield
@@ -100,6 +104,16 @@ def _await_whole_round(strategy: Strategy, state: dict[str, Any]) -> bool:
         saved["_needed_updates"] = tasks
         return True
     return strategy.round.deadline is None and bool(outcomes.get("cancelled") or outcomes.get("late"))
+
+
+def _last_round(sim: Simulation, state: dict[str, Any]) -> StartedRound:
+    """Return the round that began when the run ended. Before 0.9.0, an extended run did not check it."""
+    saved = state["strategy"]
+    clients = np.array([task.client for task in state["tasks"]["busy"] if task.id in saved["_awaited"]], dtype=np.int64)
+    drawn = clients
+    if LARGER_ROUND in state["special_cases"]:  # the draw is not stored
+        drawn = clients[: sim.cohort]
+    return StartedRound(drawn, clients, saved["_needed_updates"], has_new_rate=False)
 
 
 def _declared_head(sim: Simulation) -> list[str]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +12,7 @@ from typing_extensions import override
 
 from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
-from fedsim.legacy.old_runs import checkpoints, clock
+from fedsim.legacy.old_runs import bypasses, checkpoints, clock
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
@@ -40,10 +41,13 @@ class OldRun:
         else:
             prepare_flops(sim, self._run.path)
 
-    def restoring(self, sim: Simulation, state: dict[str, Any]) -> AbstractContextManager[None]:
+    @contextmanager
+    def restoring(self, sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
         """Context in which ``sim`` can restore the state from one of the run's checkpoints."""
         self._accountant = checkpoints.outdated_accountant(sim, state)
-        return checkpoints.restoring(sim, state)
+        with checkpoints.restoring(sim, state):
+            yield
+        bypasses.recover(sim, state, self._run)
 
     def announce(self, sim: Simulation) -> dict[str, Any]:
         """Correct the epsilon of the restored ``sim``, and warn of each result that was corrected since it began.

@@ -11,6 +11,7 @@ import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
@@ -24,8 +25,9 @@ from fedsim.core.special_cases import (
     RATE_AFTER_DRAW,
     SPECIAL_CASES,
 )
+from fedsim.legacy.unrecorded import unrecorded_gaps
 from fedsim.runs.grouping.origins import named_groups
-from fedsim.runs.guarantee import guarantee_of
+from fedsim.runs.guarantee import EXAMPLE, guarantee_of
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.parts import EXECUTION_KEYS, sections
 from fedsim.runs.results import Run
@@ -44,6 +46,8 @@ class CorrectedResult(NamedTuple):
     release: str
     touches: Callable[[Run], bool]
     text: str
+    is_always_named: bool = False
+    """Whether reports name it even if all their runs are older."""
 
     @property
     def before(self) -> str:
@@ -109,6 +113,30 @@ def _trained_copy(run: Run) -> bool:
 
 def _is_private(run: Run) -> bool:
     return guarantee_of(run.config, run.summary) is not None
+
+
+def _had_false_epsilon(run: Run) -> bool:
+    guarantee = guarantee_of(run.config, run.summary)
+    if guarantee is None or guarantee.neighbours == EXAMPLE:
+        return False
+    return bool(unrecorded_gaps(run, guarantee.not_covered))
+
+
+def _compressed_on_new_edges(run: Run) -> bool:
+    """Return whether a run with a user's code and a codec has messages between peers that the time before lacks."""
+    if not _has_own_code(run) or run.settings.get("compression") in (None, "none"):
+        return False
+    links = run.links[(run.links[["src", "dst"]] >= 0).all(axis=1)]
+    steps = [set(zip(each["src"], each["dst"], strict=True)) for _, each in links.groupby("sent")]
+    return any(later - earlier for earlier, later in pairwise(steps))
+
+
+def _extended_with_larger_round(run: Run) -> bool:
+    """Return whether the server's noisy mean has had more updates than ``cohort``, in a round that was not drawn."""
+    if LARGER_ROUND not in run.summary.get(SPECIAL_CASES, ()) or run.setting("privacy.noise_by") != "server":
+        return False
+    is_fixed = (run.setting("round.sampling") or "fixed") == "fixed"
+    return is_fixed and bool(run.events["applied_version"].value_counts().max() > run.setting("cohort"))
 
 
 def _had_long_norms(run: Run) -> bool:
@@ -443,6 +471,18 @@ CORRECTIONS = (
     CorrectedResult("0.7.0", _compared_other_sites, "the best model and early stopping compared means of other sites"),
     CorrectedResult("0.7.0", _counted_lost_rounds, "a deployment counted rounds in which all tasks had failed"),
     *BY_SPECIAL_CASE.values(),
+    CorrectedResult(
+        "0.9.0",
+        _had_false_epsilon,
+        "epsilon was false, because messages of clients and results of tasks with transfer=False got no noise",
+        is_always_named=True,
+    ),
+    CorrectedResult(
+        "0.9.0",
+        _compressed_on_new_edges,
+        "compressed gossip on a changing graph used messages that were not sent, and fed.send bypassed the codec",
+    ),
+    CorrectedResult("0.9.0", _extended_with_larger_round, "an extended run divided one larger round by cohort"),
 )  # fmt: skip
 
 
@@ -458,7 +498,9 @@ def correction_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     for each in CORRECTIONS:
         release = release_number(each.release)
         older = [(label, run) for label, run, began in runs if began < release]
-        if len(older) < len(runs):
+        if each.is_always_named:
+            text = f"{each.before}; make the runs again"
+        elif len(older) < len(runs):
             text = f"runs lie on both sides of a corrected result: {each.before}; make the older runs again"
         else:
             older = [(label, run) for label, run in older if release_number(str(run.manifest.get("fedsim"))) >= release]

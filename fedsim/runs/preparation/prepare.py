@@ -44,9 +44,12 @@ from fedsim.runs.preparation.target import check_patience, check_target
 from fedsim.runs.preparation.uploads import check_uploads
 from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.simulation import Stop
+from fedsim.simulation.bypasses import Bypasses
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.initial_statistics import InitialStatistics
+from fedsim.simulation.own_rounds import OwnRounds
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Strategy
 
@@ -144,6 +147,9 @@ def complete(sim: Simulation, resumed: Any = None) -> None:
     if type(sim) is Simulation:  # subclasses measure their devices, and have rules of their own for real nodes
         check_devices(sim)
         check_endless(sim)
+    for kind in (OwnRounds, Bypasses, InitialStatistics):  # before the account in which tasks spend privacy
+        if (account := kind.of(sim)) is not None:
+            sim.add_account(account)
     prepare_privacy(sim, resumed)
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean, composed_epsilon
 from fedsim.core.errors import ConfigError
+from fedsim.core.shortcuts import ending_override
 from fedsim.data.tables.settings import RANGES
 from fedsim.devices.availability import Always
 from fedsim.problems import LabelledProblem
@@ -19,13 +20,19 @@ from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.runs.preparation.private_plan import warn_of_uncertain_plan
 from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
+from fedsim.simulation.bypasses import GAPS, bypasses_of
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
 from fedsim.strategy import Synchronous
 
-REMEDIES = examples.REMEDIES | {
+FURTHER_UPLOADS = "the further uploads"
+
+REMEDIES = {
+    **examples.REMEDIES,
+    **GAPS,
+    FURTHER_UPLOADS: "the server's noise is counted for one mean in each step; set privacy.noise_by=client",
     "pooled scaling": (
         "one client changes the inputs of all; for images give a public data.mean and data.std, else scale by public "
         "constants, and set data.scaling=none"
@@ -142,6 +149,8 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         **{f"pooled {name}": not has_own_data for name in sim.problem.pooled_statistics},
         **dict.fromkeys(sim.strategy.not_private, True),
         "the losses that select clients": sim.selection.reads_losses,
+        **dict.fromkeys(bypasses_of(sim).not_covered, True),
+        FURTHER_UPLOADS: _may_use_further_uploads(sim),
         "the server's examples": sim.examples_at_server is not None,
         "colluding attackers": accountant
         and channel.attackers
@@ -163,6 +172,15 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
     privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
     total, earlier_runs = accountant.epsilon(channel.inherited.releases), len(channel.inherited.releases)
     return Guarantee(total, privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered, earlier_runs)
+
+
+def _may_use_further_uploads(sim: Simulation) -> bool:
+    """Return whether the server adds the noise, and a user's code gets replies with more than one tensor."""
+    strategy = sim.strategy
+    if sim.channel.accountant is None or sim.channel.clients_add_noise:
+        return False
+    has_several = any(len(spec) > 1 for spec in sim.tasks.preparation.specs.values())
+    return has_several and ending_override(strategy, strategy.methods_with_replies) is not None
 
 
 def _validates_on_clients(sim: Simulation) -> bool:

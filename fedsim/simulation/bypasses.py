@@ -1,0 +1,147 @@
+"""Finds the numbers that leave a client without passing ``privacy=gaussian``, the codec and the attack.
+
+These three act on the uploads of tasks, and the codec also on gossip steps. Each other way is checked when it is used,
+so a strategy need not declare it. Edge servers are no clients. ``privacy=examples`` and attacks on data act in the
+training, and cannot be bypassed in these ways.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Self
+
+from typing_extensions import override
+
+from fedsim.core.errors import ConfigError
+from fedsim.core.gaps import BYPASSED, MESSAGES, UNSENT
+from fedsim.core.shortcuts import ending_override
+from fedsim.federation import SERVER
+from fedsim.simulation.accounts import Account, AccountedRun
+from fedsim.simulation.messages import Transfer
+from fedsim.simulation.tasks import LiveTask
+from fedsim.strategy import Strategy
+
+READ = {"losses": "the losses that the server reads", "state": "the clients' state that the server reads"}
+
+_DP_SGD = "take privacy=examples, which adds noise in the local training"
+_DECLARE = "if the model does not use their tensors, set no_transfer_reason in the strategy's class"
+
+GAPS = {
+    MESSAGES: f"fed.send and fed.exchange add no noise; send the numbers in the upload of a task, or {_DP_SGD}",
+    UNSENT: f"they are published without noise; dispatch with transfer=True, or {_DP_SGD}; {_DECLARE}",
+    READ["losses"]: "they get no noise; send them in the upload of a task",
+    READ["state"]: "it gets no noise; send it in the upload of a task, or read it only in metrics, views or own_models",
+}
+"""What a run may find that its epsilon does not cover, with the reason and the remedy."""
+
+
+class Bypasses(Account):
+    """Stops a run that would send results without their noise, and warns of the other ways."""
+
+    key = "bypasses"
+    may_be_new = True
+
+    def __init__(self) -> None:
+        self.without_noise: set[int] = set()
+        """The clients that have ended a task with ``transfer=False``."""
+        self.not_covered: list[str] = []
+        """The keys of ``GAPS`` that the run has found."""
+        self.missed: list[str] = []
+        """The entry ``BYPASSED`` of the summary."""
+
+    @classmethod
+    @override
+    def of(cls, sim: AccountedRun) -> Self | None:
+        channel = sim.channel
+        if _hides_clients(sim) or channel.compression.active or (channel.attackers and channel.attack.changes_updates):
+            return cls()
+        return None
+
+    @override
+    def on_local_result(self, sim: AccountedRun, task: LiveTask) -> None:
+        if sim.channel.accountant is not None:
+            self.without_noise.add(task.client)
+
+    @override
+    def on_transfer_start(self, sim: AccountedRun, transfer: Transfer) -> None:
+        channel = sim.channel
+        clients = transfer.src[transfer.src >= 0].tolist()
+        if transfer.tensors and (exposed := self.without_noise.intersection(clients)):
+            raise ConfigError(without_noise_text(sim.strategy, min(exposed)))
+        if clients:  # also without tensors, because a tag may be any value
+            self._note_gap(sim, MESSAGES)
+        if not any(x.numel() > 1 or x.shape == (sim.layout.size,) for x in (transfer.tensors or {}).values()):
+            return  # single numbers, such as a loss, are not changed in an upload either
+        if channel.attack.changes_updates and not channel.attackers.isdisjoint(clients):
+            self._note_missed(sim, "attack", "the messages of attackers, which stay honest; take an attack on data")
+        if transfer.gossip:
+            return
+        is_download = transfer.src[0] == SERVER or transfer.dst[0] >= 0
+        if (clients and channel.compresses_updates) or (is_download and channel.compresses_models):
+            remedy = "use the transfers of tasks, or fed.exchange"
+            self._note_missed(sim, "compression", f"the messages of fed.send, which are sent in full; {remedy}")
+
+    @override
+    def on_task_close(self, sim: AccountedRun, task: LiveTask, outcome: str) -> None:
+        if task.arguments.transfer or outcome != "applied" or _declares_unsent_results(sim.strategy):
+            return
+        channel = sim.channel
+        if channel.clients_add_noise:  # a server adds its noise to these results, too
+            self._note_gap(sim, UNSENT)
+        if channel.attack.changes_updates and task.client in channel.attackers:
+            self._note_missed(sim, "attack", f"{UNSENT}, which stay honest; take an attack on data; {_DECLARE}")
+        if channel.compression.active and not sim.strategy.redefines(Strategy, "on_exchange"):
+            self._note_missed(sim, "compression", f"{UNSENT}; dispatch with transfer=True; {_DECLARE}")
+
+    @override
+    def on_direct_read(self, sim: AccountedRun, what: str) -> None:
+        if sim.queue.is_in_instant:  # evaluations and observers run between the instants
+            self._note_gap(sim, READ[what])
+
+    @override
+    def on_run_end(self, sim: AccountedRun) -> None:
+        channel = sim.channel
+        has_sent = channel.peer_copies is not None or any(sim.bytes_moved())
+        if sim.stopped and sim.version and channel.compression.active and not has_sent:
+            self._note_missed(sim, "compression", "a run that sends nothing; call fed.exchange, or leave it out")
+
+    @override
+    def summary(self, sim: AccountedRun) -> Mapping[str, Any]:
+        return {BYPASSED: list(self.missed)} if self.missed else {}
+
+    def _note_gap(self, sim: AccountedRun, name: str) -> None:
+        if _hides_clients(sim) and name not in self.not_covered:
+            self.not_covered.append(name)
+            sim.announce(f"privacy: epsilon does not cover {name}: {GAPS[name]}", name)
+
+    def _note_missed(self, sim: AccountedRun, setting: str, what: str) -> None:
+        kind = f"{setting} that is bypassed"
+        if sim.warnings[kind]:
+            return
+        text = f"{setting}={type(getattr(sim.channel, setting)).__name__}: has no effect on {what}"
+        self.missed.append(text)
+        sim.announce(text, kind)
+
+
+def bypasses_of(sim: AccountedRun) -> Bypasses:
+    """Return the account of a run; an empty one if it has none."""
+    return next((each for each in sim.accounts.all if isinstance(each, Bypasses)), Bypasses())
+
+
+def without_noise_text(strategy: Strategy, client: int) -> str:
+    """Return the message that stops a run."""
+    return (
+        f"privacy=gaussian: client {client} of {type(strategy).__name__} sends tensors after a task with "
+        f"transfer=False, whose result got no noise, so no epsilon holds; {_DP_SGD}, or leave privacy out"
+    )
+
+
+def _declares_unsent_results(strategy: Strategy) -> bool:
+    """Return whether ``no_transfer_reason`` is set, and no subclass reads the replies in another way."""
+    if strategy.no_transfer_reason is None:
+        return False
+    return ending_override(strategy, strategy.methods_with_replies, "no_transfer_reason", covers_bases=True) is None
+
+
+def _hides_clients(sim: AccountedRun) -> bool:
+    return sim.channel.accountant is not None or sim.strategy.adds_noise

@@ -1,0 +1,220 @@
+"""Privacy, compression and attacks act on each way by which a client's numbers leave it, or the run says so."""
+
+import json
+from functools import cache, partial
+
+import pytest
+import torch
+from support import interrupted
+from support.bypassing import ByLoss, Gossiping, Ways, as_of_release, simulate
+
+import fedsim
+from fedsim.communication.attacks import LabelFlip, SignFlip
+from fedsim.communication.compression import TopK
+from fedsim.communication.example_privacy import ExampleNoise
+from fedsim.report import make_report
+from fedsim.simulation.bypasses import Bypasses
+from fedsim.simulation.selection import PowerOfChoice
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.hierfavg import HierFAVG
+from fedsim.strategies.rerce import RERCE, RERCECLU
+from fedsim.strategies.svrs import SVRS, AccSVRS
+
+SETTINGS = {
+    "client noise": {"privacy": fedsim.GaussianNoise("client")},
+    "server noise": {"privacy": fedsim.GaussianNoise("server")},
+    "compression": {"compression": TopK(0.2)},
+    "attack": {"attack": SignFlip(share=0.5)},
+    "DP-SGD": {"privacy": ExampleNoise()},
+    "attack on data": {"attack": LabelFlip(share=0.5)},
+}
+
+TABLE = {
+    #                   client  server  codec   attack  DP-SGD  data
+    "upload":          "acts    acts    acts    acts    acts    acts",
+    "probe":           "acts    warns   acts    acts    acts    acts",
+    "peer":            "warns   warns   warns   warns   acts    acts",
+    "server":          "warns   warns   warns   warns   acts    acts",
+    "number":          "warns   warns   acts    acts    acts    acts",
+    "tag":             "warns   warns   acts    acts    acts    acts",
+    "down":            "acts    acts    acts    acts    acts    acts",
+    "gossip":          "stops   warns   acts    stops   acts    acts",
+    "local":           "warns   acts    warns   warns   acts    acts",
+    "local peer":      "stops   stops   warns   warns   acts    acts",
+    "local server":    "stops   stops   warns   warns   acts    acts",
+    "local number":    "stops   stops   warns   warns   acts    acts",
+    "local gossip":    "stops   stops   acts    stops   acts    acts",
+    "aside":           "acts    acts    acts    acts    acts    acts",
+    "state":           "warns   warns   acts    acts    acts    acts",
+    "losses":          "warns   warns   acts    acts    acts    acts",
+    "declared losses": "stops   stops   acts    acts    stops   acts",
+}  # fmt: skip
+
+CELLS = [(way, *cell) for way, row in TABLE.items() for cell in zip(SETTINGS, row.split(), strict=True)]
+
+SELECTIONS = {"losses": ByLoss(), "declared losses": PowerOfChoice()}
+
+OF_THE_DATA = {"pooled scaling"}
+
+
+def run_of(way, **more):
+    kind = Gossiping if "gossip" in way else Ways
+    return simulate(kind(way), selection=SELECTIONS.get(way), **more)
+
+
+plain = cache(run_of)
+
+
+def said(run, caplog):
+    """Return what a run has recorded of bypasses, each of which must have been a warning."""
+    found = run.summary.get("bypassed", [])
+    if run.guarantee is not None and run.guarantee.neighbours != "example":
+        found = [each for each in run.guarantee.not_covered if each not in OF_THE_DATA]
+    assert all(caplog.text.count(each) == 1 for each in found)
+    return found
+
+
+@pytest.mark.repeats_except(12)
+@pytest.mark.parametrize(("way", "setting", "expected"), CELLS)
+def test_each_way_with_each_setting(way, setting, expected, caplog):
+    if expected == "stops":
+        with pytest.raises(fedsim.ConfigError, match=next(iter(SETTINGS[setting]))):
+            run_of(way, **SETTINGS[setting])
+        return
+    run = run_of(way, **SETTINGS[setting])
+    assert bool(said(run, caplog)) == (expected == "warns")
+    if expected == "acts":
+        has_other_model = not torch.equal(run.model["weight"], plain(way).model["weight"])
+        assert has_other_model or run.links["bytes"].sum() < plain(way).links["bytes"].sum()
+
+
+@pytest.mark.repeats
+@pytest.mark.parametrize("setting", ["client noise", "compression", "attack"])
+def test_a_further_upload_passes_the_channel(setting):
+    simulate(strategy := Ways("probe"), **SETTINGS[setting])
+    assert any(not torch.equal(each, torch.arange(1.0, 16)) for each in strategy.probes)
+
+
+@pytest.mark.repeats
+@pytest.mark.parametrize(("way", "is_missed"), [("down", True), ("peer", True), ("server", False)])
+def test_a_codec_for_downloads_misses_what_clients_receive(way, is_missed, caplog):
+    assert bool(said(run_of(way, compression=TopK(0.2, direction="down")), caplog)) == is_missed
+
+
+class Apart(fedsim.Peers):
+    def mix(self, fed, models):
+        self.complete(fed, models)
+        self.train(fed)
+
+
+@pytest.mark.repeats
+def test_peers_that_never_gossip_compress_nothing(caplog):
+    assert "sends nothing" in said(simulate(Apart(), compression=TopK(0.2)), caplog)[0]
+
+
+@pytest.mark.repeats
+@pytest.mark.parametrize("setting", ["client noise", "compression", "attack"])
+@pytest.mark.parametrize("kind", [HierFAVG, RERCE, RERCECLU, SVRS, AccSVRS])
+def test_edges_and_declared_results_are_no_bypass(kind, setting, caplog):
+    strategy = kind(weighting="uniform") if kind is HierFAVG else kind()
+    run = fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=12, **SETTINGS[setting])
+    assert (run.events["up_bytes"] == 0).any() or len(run.links)
+    assert said(run, caplog) == (list(kind.not_private) if setting == "client noise" else [])
+
+
+@pytest.mark.repeats
+@pytest.mark.parametrize("declaration", [{}, {"no_transfer_reason": "it only counts the replies"}])
+def test_a_subclass_that_reads_replies_declares_again(declaration, caplog):
+    kind = type("Reading", (RERCECLU,), {"on_reply": lambda *args: RERCE.on_reply(*args), **declaration})
+    run = fedsim.simulate(kind(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), **SETTINGS["client noise"])
+    assert bool(said(run, caplog)) != bool(declaration)
+
+
+@pytest.mark.parametrize("setting", ["client noise", "compression"])
+def test_a_resumed_run_and_its_report_keep_the_finding(setting, tmp_path, caplog):
+    class Early(Ways):
+        calls_aggregator = True
+
+        def aggregate(self, fed, replies):
+            self.ways = "" if fed.version else "peer"
+            return super().aggregate(fed, replies)
+
+    run = interrupted(
+        lambda **more: simulate(Early(), **SETTINGS[setting], **more), tmp_path / "run", lambda x: x.round
+    )
+    report = make_report(run.path)
+    if setting == "compression":
+        assert run.summary["bypassed"][0] in "\n".join(report.warnings)
+    else:
+        assert "the messages of clients" in report.frame["epsilon_caveat"].iloc[0]
+
+
+class Late(Ways):
+    calls_aggregator = True
+
+    def aggregate(self, fed, replies):
+        self.ways = ["", "", "peer"][fed.version]
+        return super().aggregate(fed, replies)
+
+
+@pytest.mark.repeats
+def test_a_result_without_noise_is_remembered_over_uploads_and_a_resume(tmp_path):
+    def run(**more):
+        return simulate(Late("local"), **SETTINGS["server noise"], **more)
+
+    with pytest.raises(fedsim.ConfigError, match="sends tensors after a task with transfer=False"):
+        interrupted(run, tmp_path / "run", lambda sim: sim.round == 2)
+
+
+# ---- stored runs -----------------------------------------------------------------------------------------
+
+
+def as_of_0_8(folder):
+    """Make a finished run look like one of release 0.8.0, which recorded no such gaps."""
+    summary = json.loads((folder / "summary.json").read_text())
+    summary["privacy"]["not_covered"] = []
+    (folder / "summary.json").write_text(json.dumps(summary))
+    return as_of_release(folder, "0.8.0")
+
+
+@pytest.mark.repeats_except(2)
+@pytest.mark.parametrize(
+    ("strategy", "setting", "gaps"),
+    [
+        (partial(Ways, "local"), "client noise", ("the results of tasks with transfer=False",)),
+        (partial(Ways, "number"), "server noise", ("the messages of clients",)),
+        (partial(Ways, "local"), "server noise", ()),
+        (partial(Ways, "local peer"), "DP-SGD", ()),
+        (partial(Ways, "down"), "client noise", ()),
+        (partial(HierFAVG, weighting="uniform"), "client noise", ()),
+        (partial(RERCECLU, selected=1), "client noise", ()),
+        (SVRS, "client noise", ()),
+    ],
+)
+def test_reports_mark_a_false_epsilon_of_an_earlier_release(strategy, setting, gaps, tmp_path):
+    run = as_of_0_8(simulate(strategy(), out=tmp_path / "run", **SETTINGS[setting]).path)
+    assert run.guarantee.not_covered == gaps
+    assert any("epsilon was false" in line for line in make_report(run.path).warnings) == bool(gaps)
+
+
+@pytest.mark.repeats
+@pytest.mark.parametrize(("way", "stops"), [("local peer", True), ("number", False)])
+def test_a_stopped_run_of_an_earlier_release(way, stops, tmp_path, monkeypatch, caplog):
+    def run(rounds, **more):
+        checkpoint = fedsim.CheckpointSchedule(keep_final=True)
+        return simulate(
+            Ways(way), rounds, out=tmp_path / "run", checkpoint=checkpoint, **SETTINGS["client noise"], **more
+        )
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Bypasses, "of", lambda sim: None)
+        as_of_0_8(run(2).path)
+    if stops:
+        with pytest.raises(fedsim.ConfigError, match="The epsilon that this run has stored is false"):
+            run(3, resume=True, allow_changes=True)
+        assert fedsim.load(tmp_path / "run").finished
+    else:
+        monkeypatch.setattr(Ways, "aggregate", FedAvg.aggregate)  # it sends no more
+        assert run(3, resume=True, allow_changes=True).guarantee.not_covered == ("the messages of clients",)
+        assert "resumed across a corrected result" in caplog.text
+    assert "epsilon was false" in "\n".join(make_report(tmp_path / "run").warnings)
