@@ -187,6 +187,8 @@ class Lifecycle:
             start_models = self._start_models(start, len(ids))
             if transfer and send_start:
                 sim.channel.reject_compressed_models(type(sim.strategy).__name__)
+        if ids:
+            self.preparation.rule_changes.note_dispatch(job, sim.strategy.jobs[job], is_first=not self.dispatched)
         deadline_ns = None if deadline is None else to_ns(deadline)
         arguments = named_tuple(DispatchArguments, (job, tag, sim.queue.now, transfer, send_start, deadline_ns))
         architecture_of = self.preparation.architecture_of

@@ -52,11 +52,19 @@ class RuleChanges:
         self._seen: dict[str, dict[str, Any]] = {job: {} for job in strategy.jobs}
         """The attributes of each rule at the last call of :meth:`update`."""
         self._changes: dict[str, dict[str, Number]] = {job: {} for job in strategy.jobs}
+        self._dispatched: list[tuple[str, dict[str, Number] | None]] = []
+        """The job of each dispatch since the last start, and its numbers then; None if they were unchanged."""
         self._round = -1
         self._may_differ = True
         """False while the rules hold no objects, and no attribute was assigned since the last search for changes."""
         self.numbers: dict[str, Numbers] = dict.fromkeys(strategy.jobs, ())
         """What the next tasks carry, by job."""
+
+    def note_dispatch(self, job: str, rule: LocalSGD, is_first: bool) -> None:
+        """Keep the numbers that a rule has at a call of ``fed.dispatch``, which may be the first of its instant."""
+        if is_first:
+            self._dispatched.clear()
+        self._dispatched.append((job, None if self._is_unchanged(job, rule) else _numbers(rule)))
 
     def update(self, sim: RunState) -> None:
         """Read the rules before tasks start.
@@ -64,13 +72,12 @@ class RuleChanges:
         Raises:
             ConfigError: for a number with which the rule cannot train.
         """
+        for _, numbers in self._dispatched:
+            if numbers is not None:
+                self._warn_of_lost_values(sim)
+                break
         for job, rule in sim.strategy.jobs.items():
-            try:
-                if rule.__dict__ == self._seen[job]:
-                    continue
-            except Exception:  # a new job, or an array in place of another
-                pass
-            if job in self._first:
+            if not self._is_unchanged(job, rule) and job in self._first:
                 # A number in a tensor may change in place.
                 has_tensor = any(isinstance(each, Tensor) and not each.ndim for each in vars(rule).values())
                 self._seen[job], self._may_differ = {} if has_tensor else dict(vars(rule)), True
@@ -79,6 +86,30 @@ class RuleChanges:
             self._round = round
             self._warn_of_other_changes(sim)
             self._may_differ = bool(self._kept) or any(map(_holds_objects, sim.strategy.jobs.values()))
+
+    def check_after_messages(self, sim: RunState) -> None:
+        """Warn if ``Strategy.message`` has assigned a number, which the tasks had got before."""
+        for job, rule in sim.strategy.jobs.items():
+            if not self._is_unchanged(job, rule) and job in self._first:
+                last = self._first_numbers[job] | self._changes[job]
+                for name, value in _differences(last, _numbers(rule)).items():
+                    _announce_lost(sim, name, value, "in message(), but its task has already started with", last)
+
+    def _is_unchanged(self, job: str, rule: LocalSGD) -> bool:
+        try:
+            return rule.__dict__ == self._seen[job]
+        except Exception:  # a new job, or an array in place of another
+            return False
+
+    def _warn_of_lost_values(self, sim: RunState) -> None:
+        """Warn of a number that differs between the dispatches of an instant, or that was set back after them."""
+        for job in sorted({job for job, _ in self._dispatched} & self._first.keys()):
+            last, now = self._first_numbers[job] | self._changes[job], _numbers(sim.strategy.jobs[job])
+            calls = [numbers or last for each, numbers in self._dispatched if each == job]
+            for numbers in calls:
+                for name, value in _differences(now, numbers).items():
+                    if value != calls[-1].get(name) or now.get(name) == last.get(name):
+                        _announce_lost(sim, name, value, "for a dispatch, but all tasks of an instant start with", now)
 
     def snapshot(self, strategy: Strategy) -> dict[str, Any]:
         """Return the state for :meth:`restore`."""
@@ -163,6 +194,16 @@ class RuleChanges:
                         f'of this rule; change self.jobs["train"].{name}',
                         "changes of a local rule that is no job",
                     )
+
+
+def _announce_lost(sim: RunState, name: str, value: Number, when: str, used: dict[str, Number]) -> None:
+    remedies = {"lr": "set ctx.lr in begin() of the local rule", "steps": "pass steps to fed.dispatch"}
+    remedy = remedies.get("steps" if name == "epochs" else name, "send it by message(), or add a job for each value")
+    sim.announce(
+        f"local.{name}={value}: {type(sim.strategy).__name__} has set this value {when} {used.get(name)}; for a value "
+        f"per client, {remedy}",
+        f"values of local.{name} that clients do not get",
+    )
 
 
 def _differences(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

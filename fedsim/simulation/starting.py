@@ -136,6 +136,8 @@ class Preparation:
                 self._leave_out_absent_classes(of_job, job, rule)
             if self.flops is not None:
                 self._set_timed_examples(of_job, job, rule, self.flops)
+        if self._sends_messages:
+            self.rule_changes.check_after_messages(self.sim)
 
     def _leave_out_absent_classes(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD) -> None:
         """Take the rows of the classes that a client lacks out of the size of its upload."""

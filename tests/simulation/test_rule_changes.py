@@ -14,7 +14,7 @@ from torch import nn
 import fedsim
 from fedsim.communication.compression import TopK
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.optimizers import AdamW, ExponentialDecay
+from fedsim.optimizers import MFAC, MKOR, AdamW, ExponentialDecay, LocalAdagrad, Nesterov, Optimizer
 from fedsim.pool import InlinePool
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
@@ -215,3 +215,84 @@ def test_a_change_reaches_the_clients_of_every_architecture():
         return fedsim.simulate(FedDF(steps=1), problem, stop=fedsim.Stop(rounds=4), clients=4, observer=change)
 
     assert_same(run(["train"]), run(None))
+
+
+# ---- a value for each client -----------------------------------------------------------------------------
+
+RATES = torch.tensor([0.001, 0.002, 0.004, 0.008, 0.016, 0.032])
+
+
+class OneByOne(FedAvg):
+    """Dispatches each client alone, and assigns a number of the rule at the given place."""
+
+    def __init__(self, name, place):
+        super().__init__(fedsim.LocalSGD(steps=1))
+        self.name, self.place = name, place
+
+    def assign(self, place, number):
+        if place == self.place:
+            setattr(self.jobs["train"], self.name, 1 + number if self.name == "steps" else RATES[number].item())
+
+    def dispatch(self, fed, clients):
+        tasks, before = [], getattr(self.jobs["train"], self.name)
+        self.assign("before all", fed.round)
+        self.assign("around all", fed.round)
+        for client in clients.tolist():
+            self.assign("before each", client)
+            tasks += fed.dispatch(client)
+        self.assign("after all", fed.round)
+        if self.place == "around all":
+            setattr(self.jobs["train"], self.name, before)
+        return tasks
+
+    def message(self, fed, task):
+        self.assign("in message", task.client)
+        return {}
+
+
+@pytest.mark.repeats_except(2)
+@pytest.mark.parametrize(
+    ("name", "remedy"), [("lr", "ctx.lr"), ("steps", "steps to fed.dispatch"), ("prox", "message")]
+)
+@pytest.mark.parametrize("place", ["before each", "before all", "after all", "around all", "in message"])
+def test_a_value_that_no_client_gets_has_a_warning(place, name, remedy, caplog):
+    simulate(OneByOne(name, place))
+    lines = [line for line in caplog.messages if line.startswith(f"local.{name}=") and remedy in line]
+    assert len(lines) == (place not in ("before all", "after all"))
+
+
+class SentRate(fedsim.LocalSGD):
+    def begin(self, ctx):
+        super().begin(ctx)
+        ctx.lr = ctx.message["lr"].to(ctx.lr)
+
+
+class SendingRates(FedAvg):
+    def message(self, fed, task):
+        return {"lr": RATES[task.client, None]}
+
+
+class JobForEach(FedAvg):
+    def __init__(self, local):
+        super().__init__(local)
+        self.jobs |= {str(client): local.replace(lr=lr) for client, lr in enumerate(RATES.tolist())}
+
+    def dispatch(self, fed, clients):
+        return [fed.dispatch(client, job=str(client))[0] for client in clients.tolist()]
+
+
+@pytest.mark.repeats_except(1)
+@pytest.mark.parametrize(
+    ("optimizer", "more"),
+    [
+        *[(kind, {}) for kind in (AdamW, Optimizer, Nesterov, LocalAdagrad, MFAC, MKOR)],
+        (Optimizer, {"layer": lambda: nn.BatchNorm1d(6)}),
+        (Optimizer, {"private": "head"}),
+        (AdamW, {"privacy": ExampleNoise()}),
+    ],
+)
+def test_a_rate_that_begin_assigns_acts_like_a_rule_with_this_rate(optimizer, more, caplog):
+    settings = {"lr": 0.01, "steps": 3, "optimizer": optimizer()}
+    run = simulate(SendingRates(SentRate(**settings)), **more)
+    torch.testing.assert_close(run.model, simulate(JobForEach(fedsim.LocalSGD(**settings)), **more).model)
+    assert "has set this value" not in caplog.text
