@@ -532,7 +532,10 @@ _EIGHTH = (
     ("configuration.compose", "configuration.command_line", "check_same_folder"),
 )
 
-_NINTH: tuple[tuple[str, ...], ...] = ()
+_NINTH = (
+    ("sweeps.member_process", "sweeps.member_output", "_PipeStream"),
+    ("sweeps.processes", "retired.sockets", "LONGEST_FOLDER SOCKET_FOLDERS"),
+)
 
 
 class Row(NamedTuple):

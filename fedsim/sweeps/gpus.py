@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable
 
 import torch
@@ -43,7 +44,13 @@ class GpuShares:
 
 def _gpus_of(device: str) -> list[int]:
     number = torch.device(device).index
-    return list(range(max(1, torch.cuda.device_count()))) if number is None else [number]
+    if number is not None:
+        return [number]
+    count = torch.cuda.device_count()
+    # Members follow this variable even if the program has changed it after its own first use of CUDA.
+    if visible := os.environ.get("CUDA_VISIBLE_DEVICES"):
+        count = min(count, len(visible.split(",")))
+    return list(range(max(1, count)))
 
 
 def use_gpu(number: int | None) -> None:

@@ -1,25 +1,24 @@
 """The process in which fedsim's launcher runs a member, or several one after the other.
 
 It sends tuples to the launcher: ``("progress", share, status)``, ``("stdout", line)``, ``("stderr", line)``,
-``("warning", text, topic)``, ``("python warning", text, lines)``, ``("failure", failure)``, and ``("idle",)`` when its
-member has ended and it can receive the next :class:`Job`.
+``("warning", text, topic)``, ``("python warning", text, lines)``, ``("failure", failure)``, ``("imports", modules of
+libraries, own packages)``, and ``("idle",)`` when its member has ended and it can receive the next :class:`Job`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
-import io
 import os
+import pickle
 import shutil
 import signal
 import sys
 import time
-import warnings
+from collections.abc import Callable, Mapping
 from functools import partial
-from multiprocessing import connection, parent_process
+from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -27,10 +26,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from hydra.core.utils import run_job, setup_globals
 from hydra.types import HydraContext
 from omegaconf import DictConfig
-from typing_extensions import override
 
 from fedsim.configuration.choices import EXECUTION, default_settings
-from fedsim.configuration.kinds import Composed
 from fedsim.core.errors import Interrupted
 from fedsim.core.process.resources import reset_peak_memory
 from fedsim.core.process.threads import limit_threads
@@ -42,11 +39,17 @@ from fedsim.runs.monitoring.progress import completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.trust import foreign_code
 from fedsim.sweeps.failures import Failure
+from fedsim.sweeps.fork_server import ForkServer
 from fedsim.sweeps.gpus import use_gpu
+from fedsim.sweeps.hydra_config import LazyConfig
+from fedsim.sweeps.libraries import SeenImports, own_packages
+from fedsim.sweeps.library_server import LIBRARY_SERVER
+from fedsim.sweeps.member_output import end_output, send, send_output
 from fedsim.sweeps.members import (
     MemberRunner,
 )
-from fedsim.sweeps.processes import ALL_SIGNALS, process_context, start_process
+from fedsim.sweeps.processes import ALL_SIGNALS, Process, can_fork, start_process
+from fedsim.sweeps.serving import wait_for_launcher
 from fedsim.sweeps.shared_data import DATA_FOLDER
 
 if TYPE_CHECKING:
@@ -69,7 +72,8 @@ class Job(NamedTuple):
         choices: the name of the choice in each group.
         threads: its share of the cores.
         gpu: the number of its GPU; None if it uses none.
-        hydra: its configuration and Hydra's context if it runs as a job of Hydra, after which the process exits.
+        hydra: its configuration and Hydra's context, if it runs as a job of Hydra.
+        config: its configuration, if it needs a process of its own, but no job of Hydra.
     """
 
     runner: MemberRunner
@@ -78,17 +82,22 @@ class Job(NamedTuple):
     choices: dict[str, str]
     threads: int
     gpu: int | None
-    hydra: tuple[DictConfig, HydraContext] | None
+    hydra: tuple[DictConfig, HydraContext] | None = None
+    config: LazyConfig | None = None
+
+    @property
+    def shares_process(self) -> bool:
+        """Whether its process may run other members before and after it."""
+        return self.hydra is None and self.config is None
 
 
-def needs_own_process(member: Composed) -> bool:
-    """Return whether a member gets a new process and a job of Hydra, which take as long as a short run.
+def needs_own_process(values: Mapping[str, Any]) -> bool:
+    """Return whether a member with these settings gets a new process.
 
-    The user's code may keep a state in its module, be edited, or read ``HydraConfig``. GPUs, Ray and trackers keep a
-    state in their process, too.
+    The user's code may keep a state in its modules, or change libraries. GPUs, Ray and trackers keep a state in their
+    process, too.
     """
-    values = member.values
-    if member.needs_job or foreign_code(values) or values["pool"].get("device", "cpu") != "cpu":
+    if foreign_code(values) or values["pool"].get("device", "cpu") != "cpu":
         return True
     return any(values[group]["_target_"] != default_settings(group)["_target_"] for group in EXECUTION)
 
@@ -97,31 +106,36 @@ class IdleProcesses:
     """In the launcher, the processes that can take another job."""
 
     def __init__(self) -> None:
-        self._idle: list[tuple[BaseProcess, Connection]] = []
-        self._senders: dict[BaseProcess, Connection] = {}
+        self._idle: list[tuple[Process, Connection]] = []
+        self._senders: dict[Process, Connection] = {}
 
-    def add(self, process: BaseProcess, pipe: Connection) -> None:
+    def add(self, process: Process, pipe: Connection) -> None:
         """Keep a process whose member has ended."""
         self._idle.append((process, pipe))
 
-    def process_for(self, job: Job) -> tuple[BaseProcess, Connection]:
-        """Send a job to an idle process or a new one, and return the process and its pipe."""
+    def process_for(self, job: Job, is_cancelled: Callable[[], bool]) -> tuple[Process, Connection]:
+        """Send a job to an idle process or a new one, and return the process and its pipe.
+
+        The import of the job's libraries ends early if ``is_cancelled`` returns True.
+        """
+        if not job.shares_process:
+            self.end()
         while self._idle:
             process, pipe = self._idle.pop()
             with contextlib.suppress(OSError):  # the process was killed
-                self._senders[process].send(job)
+                self._senders[process].send_bytes(pickle.dumps(job))
                 return process, pipe
             self.release(process, pipe)
-        context = process_context()
+        server = _server_for(job, is_cancelled)
         # One pipe for both directions would need Unix sockets.
-        pipe, other_end = context.Pipe(duplex=False)
-        jobs, sender = context.Pipe(duplex=False)
+        pipe, other_end = Pipe(duplex=False)
+        jobs, sender = Pipe(duplex=False)
         with other_end, jobs:  # the process gets its own copies
-            process = start_process(context, partial(_run_jobs, job, jobs, other_end, DATA_FOLDER.get()))
+            process = start_process(partial(_run_jobs, job, DATA_FOLDER.get()), [jobs, other_end], server)
         self._senders[process] = sender
         return process, pipe
 
-    def release(self, process: BaseProcess, pipe: Connection) -> None:
+    def release(self, process: Process, pipe: Connection) -> None:
         """Close the pipes of a process that gets no further job."""
         pipe.close()
         self._senders.pop(process).close()
@@ -134,25 +148,34 @@ class IdleProcesses:
             process.join()
 
 
-def _run_jobs(job: Job, jobs: Connection, pipe: Connection, data_folder: Path | None) -> None:
+def _server_for(job: Job, is_cancelled: Callable[[], bool]) -> ForkServer | None:
+    """Return a server that has imported the libraries of a job; None if the job's process imports them itself."""
+    libraries = LIBRARY_SERVER.get()
+    if libraries is None or job.shares_process or not can_fork():
+        return None
+    if job.hydra and job.hydra[0].hydra.job.env_set:  # a library may read these variables at its import
+        return None
+    libraries.add_member(job.values, job.runner.code)
+    return libraries.ready(is_cancelled)
+
+
+def _run_jobs(job: Job, data_folder: Path | None, jobs: Connection, pipe: Connection) -> None:
     """Run a job, then those from ``jobs``, and exit. A member that fails is the last of its process."""
     for number in ALL_SIGNALS - {signal.SIGTERM}:  # the launcher also receives these signals, and then sends SIGTERM
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ALL_SIGNALS)
     Thread(target=_stop_with_launcher, args=[data_folder], daemon=True).start()
-    sys.stdout, sys.stderr = streams = _PipeStream(pipe, "stdout"), _PipeStream(pipe, "stderr")
-    _send_warnings(pipe)
+    send_output(pipe)
     DATA_FOLDER.set(data_folder)
-    while (status := _run(job, pipe)) == 0 and job.hydra is None:
-        _send(pipe, "idle")
+    while (status := _run(job, pipe)) == 0 and job.shares_process:
+        send(pipe, "idle")
         gc.collect()
         try:
             job = jobs.recv()
         except (EOFError, OSError):  # no member is left
             break
         reset_peak_memory()
-    for stream in streams:
-        stream.close()
+    end_output()
     sys.exit(status)
 
 
@@ -161,19 +184,23 @@ def _run(job: Job, pipe: Connection) -> int:
     limit_threads(job.threads)
     use_gpu(job.gpu)
     runner, next_message = job.runner, 0.0
+    imports = None if job.shares_process else SeenImports()
+    own: set[str] | None = None
 
     def send_progress(sim: Simulation) -> None:
-        nonlocal next_message
+        nonlocal next_message, own
+        if imports and own is None:
+            own = own_packages(sim)
         if time.monotonic() >= next_message:
             next_message = time.monotonic() + MESSAGE_SECONDS
             share = completed_share(sim)
             if runner.pause:
                 share = min(1.0, share / runner.pause.share)
-            _send(pipe, "progress", share, status_line(sim))
+            send(pipe, "progress", share, status_line(sim))
 
     def run(config: DictConfig | None = None) -> int:
         try:
-            with shown_by(lambda record: _send(pipe, "warning", record.getMessage(), topic_of(record))):
+            with shown_by(lambda record: send(pipe, "warning", record.getMessage(), topic_of(record))):
                 if config is None:
                     runner.run(job.values, job.choices, job.path, send_progress)
                 else:
@@ -181,27 +208,22 @@ def _run(job: Job, pipe: Connection) -> int:
         except InUseError:
             return IN_USE
         except Exception as error:  # the user's code may raise anything
-            _send(pipe, "failure", Failure.of(error))
+            send(pipe, "failure", Failure.of(error))
             return 1
+        if imports and own is not None:
+            send(pipe, "imports", imports.libraries(), own)
         return 0
 
+    setup_globals()
+    if job.config is not None:
+        job.config.install()
     try:
         if job.hydra is None:
             return run()
-        setup_globals()
         config, context = job.hydra
         return int(run_job(run, config, "hydra.sweep.dir", "hydra.sweep.subdir", context).return_value)
     except Interrupted as interruption:
         return 128 + interruption.signal  # as shells do
-
-
-def _send_warnings(pipe: Connection) -> None:
-    """From now on, send ``("python warning", text, lines)`` instead of printing Python's warnings."""
-
-    def show(message: Warning | str, category: type[Warning], file: str, line: int, *_: Any) -> None:
-        _send(pipe, "python warning", str(message), warnings.formatwarning(message, category, file, line))
-
-    warnings.showwarning = show  # type: ignore[assignment]
 
 
 def _stop_with_launcher(data_folder: Path | None) -> None:
@@ -209,33 +231,7 @@ def _stop_with_launcher(data_folder: Path | None) -> None:
 
     A launcher that is killed cannot stop its members, or delete their shared data.
     """
-    launcher = parent_process()
-    if launcher is not None:
-        connection.wait([launcher.sentinel])
-        if data_folder is not None:
-            shutil.rmtree(data_folder, ignore_errors=True)
-        os.kill(os.getpid(), signal.SIGTERM)
-
-
-class _PipeStream(io.TextIOBase):
-    """An output stream that sends whole lines to the launcher, so that the lines of different members do not mix."""
-
-    def __init__(self, pipe: Connection, kind: str) -> None:
-        self.pipe, self.kind, self.incomplete = pipe, kind, ""
-
-    @override
-    def write(self, text: str) -> int:
-        *lines, self.incomplete = (self.incomplete + text).split("\n")
-        for line in lines:
-            _send(self.pipe, self.kind, line)
-        return len(text)
-
-    @override
-    def close(self) -> None:
-        if self.incomplete:
-            self.write("\n")
-
-
-def _send(pipe: Connection, *message: Any) -> None:
-    with contextlib.suppress(OSError):  # the launcher may have exited
-        pipe.send(message)
+    wait_for_launcher()
+    if data_folder is not None:
+        shutil.rmtree(data_folder, ignore_errors=True)
+    os.kill(os.getpid(), signal.SIGTERM)

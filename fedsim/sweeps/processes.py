@@ -6,33 +6,48 @@ unblocks them when it has set its handlers.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import pickle
 import signal
 import sys
-import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from multiprocessing import forkserver, get_all_start_methods, get_context, resource_tracker
-from multiprocessing.context import ForkServerContext, SpawnContext
+from multiprocessing import get_all_start_methods, get_context, resource_tracker
+from multiprocessing.connection import Connection
+from multiprocessing.context import SpawnContext
 from multiprocessing.process import BaseProcess
-from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
+from fedsim.sweeps.fork_server import SERVER_ERRORS, ForkedProcess, ForkServer
+from fedsim.sweeps.surroundings import changed_variables
 
-PRELOADED = ["fedsim.sweeps", "pyarrow.parquet", "pandas", "psutil", "fedsim.data.tables.parts", "fedsim.data.checks"]
+Process = BaseProcess | ForkedProcess
+
+PRELOADED = [
+    "fedsim.sweeps.launcher",
+    "pyarrow.parquet",
+    "pandas",
+    "psutil",
+    "fedsim.data.tables.parts",
+    "fedsim.data.checks",
+]
 """Modules that every member needs. They are imported once for all, because this takes longer than many runs."""
 
 ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}
 """The signals after which a sweep saves its members and exits."""
 
-SOCKET_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
-"""Folders for sockets if the path of the temporary folder is too long."""
+READ_AT_START = (
+    "PYTHONHASHSEED", "PYTHONWARNINGS", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_", "LD_PRELOAD", "OMP_", "GOMP_", "MKL_",
+    "OPENBLAS_", "NPY_", "TORCH_", "PYTORCH_", "ATEN_", "ARROW_",
+)  # fmt: skip
+"""How the environment variables begin that Python and the preloaded libraries read only once. After a change, the fork
+server is started again, which takes seconds. CUDA reads its own when a member first uses it."""
 
-LONGEST_FOLDER = 60
-"""The longest path of a folder for sockets (bytes). The system allows about 100 bytes for the path of a socket."""
+_servers: dict[int, ForkServer] = {}
+"""The fork server by the id of the process that has started it. A fork of the user's program needs its own."""
 
 
 def can_fork() -> bool:
@@ -44,36 +59,48 @@ def can_fork() -> bool:
     return sys.platform != "darwin" and "forkserver" in get_all_start_methods()
 
 
-def process_context() -> ForkServerContext | SpawnContext:
-    """Return the context of ``multiprocessing`` that starts the processes of members.
-
-    Where possible, members are forked from a *fork server*, a process that has imported :data:`PRELOADED`. This
-    function starts the fork server if it does not run. Otherwise each member is a new Python.
-    """
-    with _safe_path():  # all processes need this helper, whose start would unblock the signals in `_starting`
-        resource_tracker.ensure_running()
-    if not can_fork():
-        return get_context("spawn")
-    context = get_context("forkserver")
-    context.set_forkserver_preload(["fedsim.cli.preloading"])
-    folder = tempfile.gettempdir()
-    if len(os.fsencode(folder)) > LONGEST_FOLDER:
-        folder = next((each for each in SOCKET_FOLDERS if os.access(each, os.W_OK)), folder)
-    folder_before, tempfile.tempdir = tempfile.tempdir, folder
-    try:
-        with _starting():
-            forkserver.ensure_running()
-    finally:
-        tempfile.tempdir = folder_before
-    return context
+def fork_server() -> ForkServer:
+    """Return the server that has imported :data:`PRELOADED`. It is started if necessary, and kept for later sweeps."""
+    if server := _servers.get(os.getpid()):
+        if server.is_alive() and not any(
+            each.startswith(READ_AT_START) for each in changed_variables(server.environment)
+        ):
+            return server
+        server.retire()
+    with _blocked_signals():
+        _servers[os.getpid()] = server = ForkServer()
+    return server
 
 
-def start_process(context: ForkServerContext | SpawnContext, main: Callable[[], None]) -> BaseProcess:
-    """Start a process that calls ``main`` with blocked signals."""
-    process = context.Process(target=_ReadAtOnce(main))
-    with _starting():
+@atexit.register
+def _stop_fork_server() -> None:
+    if server := _servers.pop(os.getpid(), None):
+        server.stop()
+
+
+def start_fork_server() -> None:
+    """Start the fork server early, if members may be forked. It imports torch while this process checks them."""
+    if can_fork():
+        with contextlib.suppress(OSError):
+            fork_server()
+
+
+def start_process(main: Callable[..., None], ends: Sequence[Connection], server: ForkServer | None = None) -> Process:
+    """Start a process that calls ``main(*ends)`` with blocked signals; if possible by ``server`` or the fork server."""
+    if can_fork():
+        with contextlib.suppress(*SERVER_ERRORS):  # the server was killed, or a sandbox forbids Unix sockets
+            return (server or fork_server()).fork(main, ends)
+    process = process_context().Process(target=_ReadAtOnce(main), args=ends)
+    with _blocked_signals(), _safe_path():
         process.start()
     return process
+
+
+def process_context() -> SpawnContext:
+    """Return the context of ``multiprocessing`` that starts the process of a member as a new Python."""
+    with _safe_path():  # all processes need this helper, whose start would unblock the signals
+        resource_tracker.ensure_running()
+    return get_context("spawn")
 
 
 @dataclass
@@ -83,22 +110,21 @@ class _ReadAtOnce:
     Otherwise the launcher would wait at a full pipe for the imports of one member after the other.
     """
 
-    function: Callable[[], None]
+    function: Callable[..., None]
 
-    def __call__(self) -> None:
-        self.function()
+    def __call__(self, *ends: Connection) -> None:
+        self.function(*ends)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (bytes(ForkingPickler.dumps(self.function)),)
+        return pickle.loads, (pickle.dumps(self.function),)
 
 
 @contextlib.contextmanager
-def _starting() -> Iterator[None]:
-    """Within the block, new processes get blocked signals and a safe path."""
+def _blocked_signals() -> Iterator[None]:
+    """Within the block, new processes get blocked signals."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ALL_SIGNALS)
     try:
-        with _safe_path():
-            yield
+        yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

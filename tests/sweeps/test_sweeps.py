@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from multiprocessing import forkserver
 from pathlib import Path
 from threading import Thread
 from types import SimpleNamespace
@@ -32,7 +31,7 @@ from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps import members
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.launcher import ProcessLauncher, Running
-from fedsim.sweeps.processes import process_context, start_process
+from fedsim.sweeps.processes import can_fork, fork_server, start_process
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2", "strategy=fedbuff"]
 
@@ -243,11 +242,12 @@ def test_only_a_second_ctrl_c_kills_members() -> None:
 
 @pytest.mark.slow
 def test_a_sweep_survives_signals_to_all_its_processes_while_it_starts(folder: Path) -> None:
-    forkserver._forkserver._stop()  # type: ignore[attr-defined]
-    process_context()
+    fork_server().stop()
+    server = fork_server()
     for number in SIGNALS:
-        os.kill(forkserver._forkserver._forkserver_pid, number)  # type: ignore[attr-defined]
+        os.kill(server._process.pid, number)
     assert main(["run", "-m", *QUICK, "seed=0", "out=sweep"]) == 0
+    assert fork_server() is server
 
 
 @pytest.mark.slow
@@ -260,7 +260,7 @@ def test_a_spawned_member_survives_signals_while_it_imports(folder: Path, monkey
 
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
-        assert process_context().get_start_method() == "spawn"
+        assert not can_fork()
     monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)
     monkeypatch.setattr("fedsim.sweeps.member_process.start_process", start_and_signal)
     for name in ("torch", "pickle"):  # nor may it import the files of its folder
