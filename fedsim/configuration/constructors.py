@@ -28,6 +28,7 @@ from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumbe
 from fedsim.core.introspection import signature
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.given_code import given_object
+from fedsim.runs.provenance.stale_modules import renew_if_stale
 from fedsim.runs.trust import check_import
 
 # ---- checking and calling ------------------------------------------------------------------------
@@ -173,6 +174,7 @@ def locate(dotted: str, key: str) -> Any:
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
         raise CodeError(f"{key}={dotted}: must be module.Name")
+    renew_if_stale(module_name)
     try:
         module = import_module(module_name)
     except ModuleNotFoundError as error:

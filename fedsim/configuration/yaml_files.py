@@ -14,6 +14,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
+from fedsim.core.snapshot import read_source
 
 SUFFIXES = (".yaml", ".yml")
 """The ends of the names of yaml files, the preferred one first."""
@@ -35,19 +36,23 @@ def decode(content: bytes) -> str:
 
 
 def yaml_source(path: Path) -> str:
-    """Return the text of a yaml file.
+    """Return the text of a yaml file, as the running command has first read it.
 
     Raises:
         ConfigError: if the file cannot be read, or is larger than ``MAXIMUM_TEXT``.
     """
     try:
-        with open_plain(path) as file:
-            content = file.read(MAXIMUM_TEXT + 1)
+        content = read_source(path, _beginning_of).text
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read as yaml: {error.strerror}") from None
     if len(content) > MAXIMUM_TEXT:
         raise ConfigError(f"{path}: cannot be read as yaml: is larger than {MAXIMUM_TEXT:,} bytes")
     return decode(content)
+
+
+def _beginning_of(path: Path) -> bytes:
+    with open_plain(path) as file:
+        return file.read(MAXIMUM_TEXT + 1)
 
 
 def read_settings(path: Path) -> dict[str, Any]:

@@ -33,6 +33,7 @@ from torch.nn.utils import parametrize
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_user_code, is_users
+from fedsim.core.snapshot import adopt_snapshot, current_snapshot
 from fedsim.core.vectors import ALIGNED
 
 Parts: TypeAlias = list[NDArray[np.uint8]]
@@ -170,7 +171,7 @@ def pack_with_code(value: Any, separate: Sequence[Tensor] = ()) -> Parts:
     for module in modules.values():
         cloudpickle.register_pickle_by_value(module)
     try:
-        return pack((folders, value), separate)
+        return pack((folders, current_snapshot(), value), separate)
     except Exception as error:  # the objects of users may raise anything
         raise ConfigError(f"pool=ray: the problem or a local rule cannot be sent to workers: {error}") from None
     finally:
@@ -180,7 +181,8 @@ def pack_with_code(value: Any, separate: Sequence[Tensor] = ()) -> Parts:
 
 def unpack_with_code(parts: Parts, separate: Sequence[Tensor] = ()) -> Any:
     """Return the value that :func:`pack_with_code` has packed, and make the user's other modules importable."""
-    folders, value = unpack(parts, separate)
+    folders, snapshot, value = unpack(parts, separate)
+    adopt_snapshot(snapshot)
     # Added at the end, so that a file of the user cannot replace a library.
     sys.path += [folder for folder in folders if folder not in sys.path]
     return value

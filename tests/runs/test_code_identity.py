@@ -82,7 +82,8 @@ def test_a_part_of_the_user_is_hashed_and_saved(name: str, own: Any) -> None:
     expected = simulate()
     with pytest.raises(KeyboardInterrupt, match="and saved"):
         simulate(out="run", observer=stop)
-    Path("own_parts.py").write_text(f"{SOURCE}# edited\n")
+    Path("own_parts.py").write_text(f"{SOURCE}EDITED = True\n")
+    importlib.reload(own)
     with pytest.raises(fedsim.ConfigError, match=r"the code of own_parts\.py"):
         simulate(out="run", resume=True)
     resumed = simulate(out="run", resume=True, allow_changes=True)
@@ -109,6 +110,8 @@ def test_a_sweep_reports_only_real_changes(own: Any) -> None:
     importlib.import_module("own_neighbour")  # the code of another member
     assert warnings() == ""
     Path("own_parts.py").write_text(f"{SOURCE}# edited\n")
+    assert warnings() == ""
+    Path("own_parts.py").write_text(f"{SOURCE}EDITED = True\n")
     assert "the code of" in warnings()
     fedsim.simulate(FedAvg(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=2), out="base", overwrite=True)
     assert "the content of" in warnings()

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import combinations, starmap
 from typing import Any
 
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH
-from fedsim.runs.provenance.stored_files import stored_files
+from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, stored_files
 from fedsim.runs.results import Run
+from fedsim.runs.settings import is_from_python
 
 MAXIMUM_NAMED = 3
 """Maximum number of groups that a warning names."""
@@ -45,7 +47,9 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
         del texts["code"]
         fedsim_runs = filter(_has_only_fedsim_classes, (runs[0] for runs in groups.values()))
         texts |= _differences([{"code": _origin(run).get("code")} for run in fedsim_runs])
-    if files := sorted({name for runs in groups.values() for name in _changed_own_files(runs)}):
+    # A script that starts one method after the other is among the files of its runs, and differs on purpose.
+    of_commands = [run for run in all_runs if not is_from_python(run.config)]
+    if files := sorted({name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)}):
         texts["code"] = f"{texts.get('code', 'code')} of {', '.join(files)}"
     # Another release comes with other code, formats and often other libraries, which is one fact for the reader.
     releases = [len({str(each[key]) for each in origins if key in each}) for key in ("fedsim", "code") if key in texts]
@@ -99,9 +103,12 @@ def _rewritten(runs: Sequence[Run]) -> list[str]:
 
 def _changed_own_files(runs: Sequence[Run]) -> list[str]:
     """Return the names of the user's files of which runs have used several versions."""
-    known = [each for run in runs if isinstance(each := run.manifest.get("own_code"), Mapping)]
-    names = {name for each in known for name in each}
-    return [name for name in names if len({str(each[name]) for each in known if name in each}) > 1]
+    versions: dict[str, set[CodeVersion]] = {}
+    for run in runs:
+        for name, version in code_versions(run.manifest).items():
+            if name != run.setting("data._target_"):  # the name of a program's data set depends on its position
+                versions.setdefault(name, set()).add(version)
+    return [name for name, used in versions.items() if not all(starmap(CodeVersion.matches, combinations(used, 2)))]
 
 
 def _mixes_kinds_of_rounds(runs: Sequence[Run]) -> bool:

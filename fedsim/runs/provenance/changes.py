@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -11,6 +11,7 @@ from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
 from fedsim.runs.provenance.added_settings import INSTEAD, changed_settings
 from fedsim.runs.provenance.identity import config_sha256, stored_sha256
+from fedsim.runs.provenance.places import DATA_PATHS, known_content
 from fedsim.runs.results import Run
 from fedsim.runs.settings import (
     ABOUT,
@@ -45,11 +46,12 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
         from fedsim.legacy.old_runs.changes import old_changes
 
         return Changes(*old_changes(stored, config, identity))
-    texts = _texts(before.called, now.called, now)
+    moved = {*DATA_PATHS, *known_content(stored.manifest, settings_view(config), identity)}
+    texts = _texts(before.called, now.called, now, moved)
     if is_command(config):  # all else follows from its calls and from the code, which has a hash
         return Changes(list(texts.values()), [], [])
     known, is_same_code = flat_settings(before.settings), stored.manifest.get("code_sha256") == identity["code_sha256"]
-    in_effect = _texts(before.settings, now.settings, now)
+    in_effect = _texts(before.settings, now.settings, now, moved)
     texts |= {key: text for key, text in in_effect.items() if is_same_code or key in known}
     texts = {key: text for key, text in texts.items() if not is_within(key, before.filled)}
     stated, found = settings_view(config), Changes([], [], [])
@@ -68,11 +70,11 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
     return found
 
 
-def _texts(old: dict[str, Any], new: dict[str, Any], present: Record) -> dict[str, str]:
-    """Return the differences of two sets of settings by key. Data are compared by their hash, and may have moved."""
+def _texts(old: dict[str, Any], new: dict[str, Any], present: Record, moved: Collection[str]) -> dict[str, str]:
+    """Return the differences of two sets of settings by key. Inputs that have ``moved`` are compared by their hash."""
     later = OLD_BEHAVIOUR[""]
     texts = changed_settings((later | old, {}), (later | new, {"implied": present.implied}))
-    return {key: text for text in texts if (key := text.partition("=")[0]) != "data.path"}
+    return {key: text for text in texts if (key := text.partition("=")[0]) not in moved}
 
 
 def setting_changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any]) -> list[str]:

@@ -14,20 +14,29 @@ import hashlib
 import io
 import pickle
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
-from fedsim.runs.provenance.imported_files import imported_files
+from fedsim.core.snapshot import read_source
+from fedsim.runs.provenance.imported_files import file_name, imported_files
+from fedsim.runs.provenance.stored_files import CodeVersion
 
 _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
 """Attributes of classes that do not change what they compute, or that Python adds when they are used."""
+
+
+class Definition(NamedTuple):
+    """The version of a given class or function, and the names of the user's modules that it uses."""
+
+    version: CodeVersion
+    modules: Sequence[str]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,11 +45,11 @@ class GivenCode:
 
     Attributes:
         pickled: they and the classes that they use, by name.
-        hashes: the hash of each, by its name in configurations.
+        definitions: each by its name in configurations.
     """
 
     pickled: bytes
-    hashes: Mapping[str, str]
+    definitions: Mapping[str, Definition]
 
 
 _given: GivenCode | None = None
@@ -73,8 +82,8 @@ def giving(objects: Mapping[str, Any]) -> Iterator[None]:
                 f"{', '.join(objects)}: cannot be sent to other processes ({error_text(error)}); "
                 "create such objects in a method, not in a global variable"
             ) from None
-        hashes = {f"__main__.{name}": digest.sha256.hexdigest() for name, digest in digests.items()}
-        _given, _objects = GivenCode(pickled, hashes), used
+        definitions = {f"__main__.{name}": digest.definition() for name, digest in digests.items()}
+        _given, _objects = GivenCode(pickled, definitions), used
     try:
         yield
     finally:
@@ -109,37 +118,62 @@ def receive(code: GivenCode | None) -> None:
 
 def given_object(dotted: str) -> Any:
     """Return the class or function with a name such as ``__main__.Mine``; None if it is not given."""
-    return _objects.get(dotted.removeprefix("__main__.")) if _given and dotted in _given.hashes else None
+    return _objects.get(dotted.removeprefix("__main__.")) if _given and dotted in _given.definitions else None
 
 
-def given_hashes(names: list[str]) -> dict[str, str]:
-    """Return the hashes of those of the dotted ``names`` that are given."""
-    return {name: _given.hashes[name] for name in names if _given and name in _given.hashes}
+def given_definitions(names: Iterable[str]) -> dict[str, Definition]:
+    """Return the definitions of those of the dotted ``names`` that are given."""
+    return {name: _given.definitions[name] for name in names if _given and name in _given.definitions}
+
+
+def is_given(name: object) -> bool:
+    """Return whether a ``_target_``, or a name in a run's ``own_code``, stands for a definition without a file."""
+    return isinstance(name, str) and name.startswith("__main__.") and name != "__main__.py"
 
 
 class _Digest:
-    """The hash of a class or function with all that it uses: other definitions, global values, and the user's files.
+    """The hash of a class or function with all that it uses: other definitions and global values.
 
     It is the same in another process. The hash of a pickle would not be, because that has the names of cells.
     """
 
     def __init__(self, value: Any) -> None:
-        self.sha256 = hashlib.sha256()
+        self._without_files = hashlib.sha256()
+        self._with_files = hashlib.sha256()  # runs before 0.9.0 have only this hash, and no entries for the files
+        self._modules: set[str] = set()
         self.classes: list[type] = []
         """The classes without a file that were found."""
         self._seen: dict[int, tuple[int, Any]] = {}  # keeps the objects alive, so that their ids stay unique
         self._add(value)
 
+    def definition(self) -> Definition:
+        """Return the result."""
+        version = CodeVersion(self._with_files.hexdigest(), self._without_files.hexdigest())
+        return Definition(version, sorted(self._modules))
+
     def _add(self, value: Any) -> None:
         if isinstance(value, (bool, int, float, complex, str, bytes, type(None), type(...))):
-            self.sha256.update(f"{value!r};".encode())
+            text = f"{value!r};".encode()
+            self._with_files.update(text)
+            self._without_files.update(text)
         elif isinstance(value, (tuple, frozenset)):  # whether equal ones are the same object differs between processes
             self._add_all(type(value).__name__, *(value if isinstance(value, tuple) else sorted(value, key=repr)))
         elif id(value) in self._seen:
             self._add(f"object {self._seen[id(value)][0]}")
         else:
             self._seen[id(value)] = len(self._seen), value
-            self._add_all(*self._parts(value))
+            if isinstance(value, ModuleType):
+                self._add_module(value)
+            else:
+                self._add_all(*self._parts(value))
+
+    def _add_module(self, module: ModuleType) -> None:
+        texts = _user_files(module)
+        if texts:
+            self._modules.add(module.__name__)
+        self._without_files.update(f"{module.__name__!r};".encode())
+        for each in (len(texts) + 1, module.__name__, *texts):
+            self._with_files.update(f"{each!r};".encode())
 
     def _add_all(self, *values: Any) -> None:
         self._add(len(values))
@@ -148,8 +182,6 @@ class _Digest:
 
     def _parts(self, value: Any) -> tuple[Any, ...]:
         """Return the values on which the behaviour of an object depends."""
-        if isinstance(value, ModuleType):
-            return value.__name__, *_user_files(value)
         if isinstance(value, (type, FunctionType)) and has_file(value):
             return value.__qualname__, sys.modules[value.__module__]
         if isinstance(value, type) and (value.__module__ == "__main__" or "<locals>" in value.__qualname__):
@@ -205,6 +237,6 @@ def _user_files(module: ModuleType) -> list[bytes]:
     file = getattr(module, "__file__", None) or ""
     if not file.endswith(".py") or not is_users(module):
         return []
-    path, packages = Path(file), module.__name__.split(".")
-    name = "/".join([*(packages if path.stem == "__init__" else packages[:-1]), path.name])
-    return [each.read_bytes() for _, each in sorted({name: path, **imported_files(name, path)}.items())]
+    path = Path(file)
+    name = file_name(module.__name__, path)
+    return [read_source(each).text for _, each in sorted({name: path, **imported_files(name, path)}.items())]

@@ -28,8 +28,9 @@ from fedsim.core import __version__
 from fedsim.core.arguments import OWN_PREFIX
 from fedsim.core.descriptions import CONVERTED, ordinary, readable_items
 from fedsim.core.gpu_keys import GPU_KEYS
-from fedsim.core.introspection import is_fedsim, is_users, modules_of, signature
+from fedsim.core.introspection import is_fedsim, is_user_code, is_users, modules_of, signature
 from fedsim.core.process import arithmetic
+from fedsim.core.snapshot import current_snapshot, read_source
 from fedsim.data.dataset import Dataset
 from fedsim.legacy.hashes import without_later_groups, without_later_settings
 from fedsim.legacy.migrations import FORMAT
@@ -38,11 +39,18 @@ from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import implied_settings
-from fedsim.runs.provenance.given_code import given_hashes
-from fedsim.runs.provenance.imported_files import imported_files
+from fedsim.runs.provenance.given_code import given_definitions, is_given
+from fedsim.runs.provenance.imported_files import file_name, files_of_module, imported_files
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.provenance.named_files import file_entries, file_sha256
-from fedsim.runs.provenance.stored_files import rewritten_files
+from fedsim.runs.provenance.stored_files import (
+    IMPORTED,
+    STATEMENTS,
+    CodeVersion,
+    code_versions,
+    edited_code,
+    rewritten_files,
+)
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
@@ -89,15 +97,15 @@ def identify(
     """
     parts = list(parts)
     objects = with_nested(parts)
-    code = source_hashes([*objects, *_named_modules(config)]) | given_hashes([name for _, name in named_code(config)])
+    own = own_code(config, objects)
+    code = _fedsim_code() | {name: each.statements for name, each in own.items()}
     # Some parts use another library, which their attribute `package` names.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
     module = None if problem is None else problem.loaded_module(problem.initial())
     if module is not None and (of_model := huggingface_packages(module)):
         packages |= {*of_model, "tokenizers"}
     frozen = None if module is None else frozen_sha256(module)
-    ours = _fedsim_code()
-    return {
+    identity = {
         "format": FORMAT,
         "fedsim": __version__,
         "python": platform.python_version(),
@@ -105,7 +113,8 @@ def identify(
         **{name: arithmetic()[name] for name in PROCESSOR},
         "code_sha256": _code_sha256(*code.items()),
         "code": code,
-        "own_code": {name: each for name, each in code.items() if name not in ours},
+        "own_code": {name: each.sha256 for name, each in own.items()},
+        **({STATEMENTS: {name: each.statements for name, each in own.items()}} if own else {}),
         "config_sha256": config_sha256(config),
         "data_path": data_path(config),
         **file_entries(config, parts),
@@ -115,6 +124,22 @@ def identify(
         "choices": dict(choices),
         **({"execution": dict(execution)} if execution else {}),
         **implied_by(config, objects),
+    }
+    return with_imported_code(identity)
+
+
+def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an identity that also has the user's further files which the running command has imported so far."""
+    snapshot, known = current_snapshot(), code_versions(identity)
+    modules = (snapshot and snapshot.imported) or {}
+    files = {file_name(name, Path(path)): path for name, path in modules.items()}
+    new = {name: file_version(Path(path)) for name, path in files.items() if name not in known}
+    if not new:
+        return dict(identity)
+    return {
+        **identity,
+        IMPORTED: identity.get(IMPORTED, {}) | {name: each.sha256 for name, each in new.items()},
+        STATEMENTS: identity.get(STATEMENTS, {}) | {name: each.statements for name, each in new.items()},
     }
 
 
@@ -170,8 +195,8 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     before, now = _compared_entries(old), _compared_entries(new)
     names = [name for name in before | now if name not in OF_MODULE or (name in before and name in now)]
     changed = [f"{name} {before.get(name)} -> {now.get(name)}" for name in names if before.get(name) != now.get(name)]
-    if old.get("code_sha256") != new.get("code_sha256"):
-        changed.append(f"the code of {_changed_files(old.get('code'), new.get('code'))}")
+    if old.get("code_sha256") != new.get("code_sha256") or edited_code(old, new):
+        changed.append(f"the code of {_changed_files(old, new)}")
     return changed + [f"the content of {path}" for path in rewritten_files(old, new)]
 
 
@@ -184,13 +209,15 @@ def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dic
     files = stored.get("own_code")
     if not isinstance(files, Mapping):
         return dict(identity)
-    code = _fedsim_code() | {name: identity["code"].get(name, before) for name, before in files.items()}
-    return {**identity, "code": code, "code_sha256": _sha256_of(code)}
+    versions = code_versions(stored) | {name: code_versions(identity)[name] for name in edited_code(stored, identity)}
+    code = _fedsim_code() | {name: versions[str(name)].statements for name in files}
+    return {**identity, "code": code, "code_sha256": _code_sha256(*code.items())}
 
 
 @lru_cache(maxsize=8)  # the runs of a study have the same hundreds of files
 def _code_sha256(*files: tuple[str, str]) -> str:
-    return _sha256_of(dict(files))
+    # The name of a notebook's data set depends on the order of a study's scenarios.
+    return _sha256_of({sha256 if is_given(name) else name: sha256 for name, sha256 in files})
 
 
 def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
@@ -203,11 +230,14 @@ def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
     return {**entries, **identity.get("execution", {}), **identity["versions"]}
 
 
-def _changed_files(before: Any, now: Any) -> str:
-    """Return the names of changed source files, given their hashes by name, as a text for a message."""
-    if not isinstance(before, dict) or not isinstance(now, dict):  # manifest.json has one hash for all files
+def _changed_files(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+    """Return the names of the source files in which two identities differ, as a text for a message."""
+    before, now, names = old.get("code"), new.get("code"), edited_code(old, new)
+    if isinstance(before, dict) and isinstance(now, dict):  # manifest.json has one hash for all of fedsim's files
+        others = (before.keys() | now.keys()) - (code_versions(old).keys() & code_versions(new).keys())
+        names += sorted(name for name in others if before.get(name) != now.get(name))
+    if not names:
         return "fedsim or of the user's classes"
-    names = sorted(name for name in before.keys() | now.keys() if before.get(name) != now.get(name))
     more = f" and {len(names) - MAXIMUM_FILES} other files" if len(names) > MAXIMUM_FILES else ""
     return ", ".join(names[:MAXIMUM_FILES]) + more
 
@@ -345,30 +375,50 @@ def shown_attributes(part: Any) -> dict[str, Any]:
 
 
 def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
-    """Return the hashes of all source files that determine the results, by names such as ``package/module.py``.
+    """Return the hashes of all source files that determine the results, by names such as ``package/module.py``."""
+    return _fedsim_code() | {name: file_version(path).sha256 for name, path in _source_files(parts).items()}
 
-    These are the files of fedsim, the files of the modules that :func:`modules_of` returns for ``parts``, the user's
-    files that these import, and the files in the attribute ``source_files`` of a part, which it loads later.
+
+def own_code(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, CodeVersion]:
+    """Return the versions of all code outside fedsim that a run uses. The running command keeps them from now on."""
+    given = given_definitions([name for _, name in named_code(config)])
+    files = _source_files([*objects, *_named_modules(config)])
+    for module in sorted({module for each in given.values() for module in each.modules}):
+        files = files_of_module(module) | files
+    versions = {name: file_version(path) for name, path in files.items()}
+    return versions | {name: each.version for name, each in given.items()}
+
+
+def file_version(path: Path) -> CodeVersion:
+    """Return the version of a source file that the running command uses."""
+    if path.suffix == ".py" and is_user_code(str(path)):
+        source = read_source(path)
+        return CodeVersion(source.sha256, source.statements)
+    sha256 = file_sha256(path)  # a library may have hundreds of files, which are not worth parsing
+    return CodeVersion(sha256, sha256)
+
+
+def _source_files(parts: Iterable[Any]) -> dict[str, Path]:
+    """Return the source files outside fedsim that determine the results, by name.
+
+    These are the files of the modules that :func:`modules_of` returns for ``parts``, the user's files that these
+    import, and the files in the attribute ``source_files`` of a part, which it loads later.
     """
     parts = list(parts)
-    hashes = dict(_fedsim_code())
+    found: dict[str, Path] = {}
     tried: set[tuple[str, str]] = set()
     for name in modules_of(parts):
         path = Path(getattr(sys.modules.get(name), "__file__", None) or "")
-        folders = name.split(".")
-        if folders[0] == "fedsim" or path.suffix != ".py":
+        if is_fedsim(name) or path.suffix != ".py":
             continue
-        if path.stem != "__init__":
-            folders.pop()  # the last word is the name of the file
-        file = "/".join([*folders, path.name])
-        found = {file: path, **imported_files(file, path, tried)}
-        hashes |= {each: file_sha256(place) for each, place in found.items() if each not in hashes}
+        file = file_name(name, path)
+        found = {file: path, **imported_files(file, path, tried, anywhere=True)} | found
     for part in parts:
         files = getattr(part, "source_files", ())
         if files:
             root = Path(os.path.commonpath([path.parent for path in files])).parent
-            hashes |= {path.relative_to(root).as_posix(): file_sha256(path) for path in files}
-    return hashes
+            found |= {path.relative_to(root).as_posix(): path for path in files}
+    return {name: path for name, path in sorted(found.items()) if name not in _fedsim_code()}
 
 
 def _named_modules(config: Mapping[str, Any]) -> list[Any]:

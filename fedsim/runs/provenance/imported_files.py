@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import ast
+import importlib.util
 import os
+import sys
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 
-from fedsim.core.introspection import is_user_code
+from fedsim.core.import_record import is_installed
+from fedsim.core.introspection import is_fedsim, is_user_code
+from fedsim.core.snapshot import has_source, read_source
 
 
-def imported_files(name: str, path: Path, tried: set[tuple[str, str]] | None = None) -> dict[str, Path]:
+def imported_files(
+    name: str, path: Path, tried: set[tuple[str, str]] | None = None, anywhere: bool = False
+) -> dict[str, Path]:
     """Return the files that a file of the user imports from its folder and below, directly or through others.
 
     Args:
         name: name of the file within the folder from which it is imported, such as ``package/module.py``.
         path: the file.
         tried: shared by calls for several files, so that each returns and reads only what earlier ones have not.
+        anywhere: also return her files in other folders, such as those of a package that she has installed as editable.
 
     Returns:
         The files by such names; none for a file of an installed package.
@@ -25,22 +32,70 @@ def imported_files(name: str, path: Path, tried: set[tuple[str, str]] | None = N
     depth = name.count("/")
     if not is_user_code(str(path)) or depth >= len(path.parents):
         return {}
-    root, found, waiting = path.parents[depth], {}, [name]
-    tried, folder = set() if tried is None else tried, str(root)
+    found, waiting = dict[str, Path](), [(str(path.parents[depth]), name)]
+    tried = set() if tried is None else tried
     while waiting:
-        importer = waiting.pop()
-        for stem in _imports(importer, (root / importer).read_bytes()):
+        folder, importer = waiting.pop()
+        for stem in _imports(importer, read_source(f"{folder}/{importer}").text):
             if (folder, stem) in tried:
                 continue
             tried.add((folder, stem))
-            for each in (f"{stem}.py", f"{stem}/__init__.py"):
-                if os.path.isfile(f"{folder}/{each}"):  # pathlib takes four times as long, for hundreds of names
-                    found[each] = root / each
-                    waiting.append(each)
+            root, files = folder, _files_at(folder, stem)
+            if anywhere and not files and (other := _root_of(stem.partition("/")[0])):
+                root, files = other, _files_at(other, stem)
+            found |= {each: Path(root, each) for each in files}
+            waiting += [(root, each) for each in files]
     return found
 
 
-@lru_cache(maxsize=256)
+def file_name(module: str, path: Path) -> str:
+    """Return the name of a module's file within the folder from which it is imported, such as ``package/module.py``."""
+    packages = module.split(".")
+    if path.stem != "__init__":
+        packages.pop()
+    return "/".join([*packages, path.name])
+
+
+def files_of_module(module: str) -> dict[str, Path]:
+    """Return the user's files that the import of a module may run, by name. It need not be loaded, and is not run."""
+    words, found = module.split("."), dict[str, Path]()
+    tried: set[tuple[str, str]] = set()
+    if root := _root_of(words[0]):
+        for end in range(len(words)):
+            for name in _files_at(root, "/".join(words[: end + 1])):
+                found |= {name: Path(root, name), **imported_files(name, Path(root, name), tried, anywhere=True)}
+    return found
+
+
+def file_named(name: str) -> Path | None:
+    """Return the user's file that an import would find for a name such as ``package/module.py``; else None."""
+    words = name.removesuffix(".py").split("/")
+    if not name.endswith(".py") or not all(map(str.isidentifier, words)):  # a stranger's run may have any name
+        return None
+    path = Path(_root_of(words[0]) or os.getcwd(), name)
+    return path if has_source(str(path)) else None
+
+
+def _files_at(folder: str, stem: str) -> list[str]:
+    # pathlib takes four times as long, for hundreds of names
+    return [each for each in (f"{stem}.py", f"{stem}/__init__.py") if has_source(f"{folder}/{each}")]
+
+
+def _root_of(package: str) -> str | None:
+    """Return the folder from which a top-level module of the user is imported; None for other modules."""
+    if package in sys.stdlib_module_names or package == "__main__" or is_fedsim(package):
+        return None
+    try:
+        spec = importlib.util.find_spec(package)
+    except (ImportError, ValueError):  # the second for a module that a program has made
+        return None
+    place = spec and next(iter(spec.submodule_search_locations or ()), spec.origin)
+    if not place or not os.path.isabs(place) or not is_user_code(place):
+        return None
+    return None if is_installed(package, os.path.dirname(place)) else os.path.dirname(place)
+
+
+@lru_cache(maxsize=1024)
 def _imports(name: str, source: bytes) -> frozenset[str]:
     """Return what a file may import, as paths without suffix such as ``package/module``, with all their packages."""
     try:

@@ -23,6 +23,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.legacy.names import find_stored
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, owned_by
 from fedsim.runs.provenance.added_settings import implied_settings, with_present_names
+from fedsim.runs.provenance.given_code import given_object
 from fedsim.runs.provenance.identity import PREPARED
 from fedsim.runs.settings import ABOUT, SETTINGS, command_line_key, find_setting, is_command, is_within
 from fedsim.simulation.selection import Selection
@@ -149,7 +150,7 @@ class RecordMaker:
                 continue
             if key not in self._called:
                 owner = find_setting(config, f"{PARTS[key].owner}._target_") if key in PARTS else None
-                target = find_stored(*str(owner).rpartition(".")[::2])
+                target = given_object(str(owner)) or find_stored(*str(owner).rpartition(".")[::2])
                 if target is not None and key not in argument_defaults(target):
                     continue
             is_same = self._called.get(key) == self._settings.get(key)

@@ -1,25 +1,58 @@
-"""Reads and compares the stored hashes of the files that settings name, without torch, which reports do not import."""
+"""Reads and compares the stored hashes of the user's files, without torch, which reports do not import."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedsim.runs.results import Run
 
 _GROUPS_OF_0_6 = "partition", "topology", "compute", "network", "availability"
 """The groups whose files earlier releases have hashed under the name of the class."""
 
+STATEMENTS = "own_statements"
+"""Key of an identity with the hashes of ``own_code`` without comments. Releases before 0.9.0 lack it."""
+
+IMPORTED = "imported_code"
+"""Key of an identity with the user's files that the run has imported although no statement names them, as with
+``importlib``. Another run in the same process need not import them again, so ``code_sha256`` does not cover them."""
+
+
+class CodeVersion(NamedTuple):
+    """The hashes of one of the user's files or of a notebook's definition: of all bytes, and of the statements."""
+
+    sha256: str
+    statements: str
+
+    def matches(self, other: CodeVersion) -> bool:
+        """Return whether two versions compute the same."""
+        return self.sha256 == other.sha256 or self.statements == other.statements
+
+
+def code_versions(identity: Mapping[str, Any]) -> dict[str, CodeVersion]:
+    """Return the versions of the user's code in an identity, by names such as ``ours.py`` and ``__main__.Ours``."""
+    own, statements = {**_entry(identity, IMPORTED), **_entry(identity, "own_code")}, _entry(identity, STATEMENTS)
+    return {str(name): CodeVersion(str(each), str(statements.get(name, each))) for name, each in own.items()}
+
+
+def edited_code(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+    """Return the names of the user's code of which two identities have other versions.
+
+    A file that only one of them has does not count: a new or removed import also changes the importing file.
+    """
+    before = code_versions(old)
+    return sorted(name for name, now in code_versions(new).items() if not before.get(name, now).matches(now))
+
 
 def rewritten_files(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     """Return the paths of the files in which two identities differ. A file without a hash counts as unchanged."""
-    before, paths = _hashes(old), _entry(new, "files")
-    return sorted({paths.get(key, key) for key, now in _hashes(new).items() if before.get(key, now) != now})
+    before, paths = file_hashes(old), _entry(new, "files")
+    return sorted({paths.get(key, key) for key, now in file_hashes(new).items() if before.get(key, now) != now})
 
 
 def stored_files(run: Run) -> list[tuple[str, str, str]]:
     """Return the key, the hash and the path of each file that a stored run has read."""
-    hashes, paths = _hashes(run.manifest), _entry(run.manifest, "files")
+    hashes, paths = file_hashes(run.manifest), _entry(run.manifest, "files")
     if hashes and "files" not in run.manifest:  # before 0.7.0
         paths = {
             str(run.setting(f"{group}._target_")).rpartition(".")[2]: run.setting(f"{group}.path")
@@ -28,7 +61,8 @@ def stored_files(run: Run) -> list[tuple[str, str, str]]:
     return [(key, str(sha256), str(paths[key])) for key, sha256 in hashes.items() if paths.get(key)]
 
 
-def _hashes(identity: Mapping[str, Any]) -> dict[str, Any]:
+def file_hashes(identity: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the hashes of the files that settings name, by the keys of the identity's entry ``files``."""
     initial = identity.get("initial_sha256")
     return {**_entry(identity, "traces"), **({"initial": initial} if initial else {})}
 
