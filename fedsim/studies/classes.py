@@ -20,7 +20,8 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.names import stored_name
-from fedsim.runs.provenance.given_code import giving, has_file
+from fedsim.runs.provenance.given_code import given_definitions, giving, has_file
+from fedsim.runs.provenance.stale_modules import warn_if_replaced, warn_of_stale_modules
 
 
 @contextlib.contextmanager
@@ -38,11 +39,14 @@ def with_classes(settings: Any) -> Iterator[Any]:
     """
     without_file: dict[str, Any] = {}
     targets: dict[tuple[str, str], str] = {}
+    modules: set[str] = set()
     loaders: dict[int, Callable[[], Any]] = {}
 
     def dotted(value: Any, key: str) -> str:
         if has_file(value):
+            modules.add(value.__module__)
             return stored_name(value)
+        warn_if_replaced(value)
         name = value.__name__
         if not name.isidentifier():
             raise ConfigError(f"{key}={name}: needs a name; define the function with def")
@@ -77,6 +81,9 @@ def with_classes(settings: Any) -> Iterator[Any]:
 
     plain = named(without_omegaconf(settings), "")
     with giving(without_file), extra_choices(targets):
+        for each in given_definitions(f"__main__.{name}" for name in without_file).values():
+            modules.update(each.modules)
+        warn_of_stale_modules(sorted(modules))
         yield plain
 
 

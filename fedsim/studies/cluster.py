@@ -13,8 +13,9 @@ from fedsim.runs import print_warning
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.launch import folders_of
 from fedsim.studies.plan import PlannedRun
-from fedsim.sweeps.cluster import ClusterRun, Inputs, join, run_on_cluster
+from fedsim.sweeps.cluster import ClusterRun, join, run_on_cluster
 from fedsim.sweeps.index import Index
+from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.members import Action, next_action
 
 
@@ -70,7 +71,9 @@ def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path], inputs: I
     incomplete = []
     for run in runs:
         assembly, path = Assembly({**run.config, "out": None}, run.choices), paths[run.name]
-        action = next_action(assembly, path, allow_changes=True, data=inputs.of(assembly), warn=print_warning)
+        action = next_action(
+            assembly, path, allow_changes=True, data=inputs.of(run.config, run.choices), warn=print_warning
+        )
         if action is Action.WAIT:
             raise ConfigError(f"{path}: is being run by another process; wait for it, or give another out")
         if action is not Action.SKIP:

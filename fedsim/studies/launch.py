@@ -93,9 +93,11 @@ class Launch:
         with initialized_hydra() as hydra, without_main_script():
             context = HydraContext(MemberLoader(hydra.config_loader, runner), Callbacks(config))
             launcher = Plugins.instance().instantiate_launcher(context, runner, config)
-            if self.plan is not None and isinstance(launcher, ProcessLauncher):
-                launcher.composer = self.plan.composer
-                launcher.seeds = OtherSeeds(self.plan.checked)
+            if isinstance(launcher, ProcessLauncher):
+                launcher.finds_names = False
+                if self.plan is not None:
+                    launcher.composer = self.plan.composer
+                    launcher.seeds = OtherSeeds(self.plan.checked)
             for run, result in zip(runs, launcher.launch(members, initial_job_idx=0), strict=False):
                 if result.status is JobStatus.FAILED:  # fedsim's launcher has printed its errors
                     words = [*self.overrides, *run.overrides]
@@ -124,7 +126,7 @@ def without_main_script() -> Iterator[None]:
 
 def folders_of(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Path]:
     """Return the folder of each run by its name. A run that exists keeps its folder, whose name may be another one."""
-    if not folder.exists() or all(is_complete(folder / each.name) for each in runs):  # a name has a hash of the key
+    if not folder.exists() or all(each.has_folder for each in runs):
         return {each.name: folder / each.name for each in runs}
     names = existing_names(folder, [each.config for each in runs])
     return {each.name: folder / names.get(member_key(each.config, each.choices), each.name) for each in runs}

@@ -53,12 +53,14 @@ class PlannedRun(NamedTuple):
         overrides: its settings in Hydra's grammar.
         config: the configuration as plain values.
         choices: the name of the choice in each group.
+        has_folder: whether ``name`` is final. Otherwise a stored run with these settings keeps its own name.
     """
 
     name: str
     overrides: Sequence[str]
     config: dict[str, Any]
     choices: dict[str, str]
+    has_folder: bool = False
 
 
 class Plan:

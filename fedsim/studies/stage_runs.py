@@ -9,12 +9,12 @@ from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
 from fedsim.runs.loading import Warn
 from fedsim.runs.pause_marks import PRUNED, mark_pause
+from fedsim.runs.provenance.identity import with_files_of
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.launch import complete_runs, folders_of
-from fedsim.studies.outdated import has_other_fedsim, outdated_runs
 from fedsim.studies.plan import Plan, PlannedRun
-from fedsim.sweeps.naming import MemberKey, member_key
-from fedsim.sweeps.outdated import describe, set_aside
+from fedsim.studies.run_cache import RunCache
+from fedsim.sweeps.outdated import describe
 
 Launcher = Callable[..., None]
 """Makes runs in a folder, with the arguments of :meth:`fedsim.studies.launch.Launch.__call__`."""
@@ -23,55 +23,63 @@ Launcher = Callable[..., None]
 class StageRuns:
     """The runs in the folder of one stage.
 
-    Runs are made again if the user's files have changed since. With ``allow_changes`` they are kept, with a warning.
+    Results are returned by the names of the planned runs. Their folders may have other names, which ``cache`` chooses.
     """
 
-    def __init__(self, plan: Plan, folder: Path, launch: Launcher, warn: Warn, allow_changes: bool) -> None:
+    def __init__(self, plan: Plan, folder: Path, launch: Launcher, warn: Warn, cache: RunCache) -> None:
         self.folder = folder
-        self.failed: dict[MemberKey, str] = {}
-        """The runs that have failed, as paths within the study's folder."""
+        self.failed: dict[str, str] = {}
+        """The runs that have failed, as paths within the study's folder, by the names of their folders."""
         self._columns = _index_columns(plan)
         self._launch = launch
         self._warn = warn
-        self._allow_changes = allow_changes
-        self._planned: dict[MemberKey, PlannedRun] = {}
+        self._cache = cache
+        self._placed: dict[str, PlannedRun] = {}
+        """The runs with the names of their folders, by their planned names."""
         self._results: dict[str, Run] = {}
-        self._kept: dict[Path, list[str]] = {}
-        """The changed files of the runs that ``allow_changes`` has kept."""
 
     def complete(self, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         """Make runs to the end of their budget, and return the complete ones by name."""
         if distinct := self._prepared(runs):
             self._launch(distinct, self.folder, self._columns)
-        return self._noted(distinct, complete_runs(runs, self.folder))
+        return self._noted(runs, complete_runs(distinct, self.folder))
 
     def until(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         """Make runs until a pause, and return by name those that have reached it, as they were then."""
         distinct = self._prepared(runs)
-        reached = self._at(pause, [each for each in runs if not each.config["overwrite"]])
+        reached = self._at(pause, [each for each in distinct if not each.config["overwrite"]])
         if missing := [each for each in distinct if each.name not in reached]:
             self._launch(missing, self.folder, self._columns, pause=pause)
-            reached = self._at(pause, runs)
-        return self._noted(distinct, reached)
+            reached = self._at(pause, distinct)
+        return self._noted(runs, reached)
+
+    def path_of(self, run: PlannedRun) -> Path:
+        """Return the folder of a run that this object has been given."""
+        return self.folder / self._placed[run.name].name
 
     def mark_pruned(self, runs: Sequence[PlannedRun]) -> None:
         """Record that paused runs need not go on. If one goes on nevertheless, it loses the mark."""
-        for path in folders_of(runs, self.folder).values():
+        for path in map(self.path_of, runs):
             if not is_complete(path):
                 mark_pause(path, PRUNED)
 
     def warn_of_other_code(self) -> None:
         """Name the runs that were not made with the present code. Call this once, after the last sweep."""
         stage = self.folder.name
-        if self._kept:
-            self._warn(f"{stage}: {describe(self._kept)}; to use the present files, leave out --allow-changes")
-        outdated = outdated_runs(list(self._planned.values()), self.folder)
-        if late := {path: files for path, files in outdated.items() if path not in self._kept}:
+        changed = {
+            self.folder / each.name: self._cache.inputs.changed(each.config, each.choices, self._results[each.name])
+            for each in self._placed.values()
+            if each.name in self._results
+        }
+        self._cache.inputs.forget_data()
+        if kept := {path: names for path, names in changed.items() if names and path in self._cache.kept}:
+            self._warn(f"{stage}: {describe(kept)}; to use the present files, leave out --allow-changes")
+        if late := {path: names for path, names in changed.items() if names and path not in kept}:
             self._warn(
                 f"{stage}: {describe(late)}, which changed during the study or differs on another machine; run the "
                 "study again"
             )
-        if older := [run for run in self._results.values() if has_other_fedsim(run)]:
+        if older := [run for run in self._results.values() if _has_other_fedsim(run)]:
             versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}))
             unknown = any("own_code" not in run.manifest for run in older)
             self._warn(
@@ -81,17 +89,14 @@ class StageRuns:
             )
 
     def _prepared(self, runs: Sequence[PlannedRun]) -> list[PlannedRun]:
-        """Return the runs to launch, after those whose files have changed are set aside."""
-        # Two methods may have equal runs, with different names.
-        distinct = {member_key(each.config, each.choices): each for each in runs}
-        new = {key: each for key, each in distinct.items() if key not in self._planned}
-        self._planned |= new
-        outdated = outdated_runs([each for each in new.values() if not each.config["overwrite"]], self.folder)
-        if self._allow_changes:
-            self._kept |= outdated
-        else:
-            set_aside(outdated, self.folder, self.folder.parent)
-        return [each if key in new else _continued(each) for key, each in distinct.items() if key not in self.failed]
+        """Return the runs to launch, with the names of their folders. Equal runs of two methods share one."""
+        launched = {each.name for each in self._placed.values()}
+        new = [each for each in runs if each.name not in self._placed]
+        for run, path in zip(new, self._cache.folders_for(new, self.folder), strict=True):
+            self._placed[run.name] = run._replace(name=path.name, has_folder=True)
+        distinct = {self._placed[each.name].name: self._placed[each.name] for each in runs}
+        waiting = [each for each in distinct.values() if each.name not in self.failed]
+        return [_continued(each) if each.name in launched else each for each in waiting]
 
     def _at(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         reached = {}
@@ -104,12 +109,17 @@ class StageRuns:
                     raise
         return reached
 
-    def _noted(self, launched: Sequence[PlannedRun], results: dict[str, Run]) -> dict[str, Run]:
-        self._results |= results
-        for each in launched:
-            if each.name not in results:
-                self.failed[member_key(each.config, each.choices)] = f"{self.folder.name}/{each.name}"
-        return results
+    def _noted(self, runs: Sequence[PlannedRun], by_folder: dict[str, Run]) -> dict[str, Run]:
+        """Record results and failures, and return the results by the planned names."""
+        self._results |= by_folder
+        names = {each.name: self._placed[each.name].name for each in runs}
+        self.failed |= {name: f"{self.folder.name}/{name}" for name in names.values() if name not in by_folder}
+        return {planned: by_folder[name] for planned, name in names.items() if name in by_folder}
+
+
+def _has_other_fedsim(run: Run) -> bool:
+    """Return whether a run was made with other source files of fedsim than the present ones."""
+    return bool(with_files_of(run.manifest, {"code": {}}).get("code_sha256") != run.manifest.get("code_sha256"))
 
 
 def _continued(run: PlannedRun) -> PlannedRun:

@@ -16,10 +16,10 @@ from fedsim.studies.cases import cases_of
 from fedsim.studies.chosen_file import chosen_text
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
-from fedsim.studies.launch import folders_of
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING, StudyResult
+from fedsim.studies.run_cache import RunCache
 from fedsim.studies.stage_runs import Launcher as Launcher
 from fedsim.studies.stage_runs import StageRuns
 from fedsim.studies.study import in_fold
@@ -67,7 +67,9 @@ class Stages:
         study, caveats = with_marks(self.study, record)
         for line in (*self.plan.warnings, *caveats):
             self._warn(line)
-        tuning_runs = self._runs_of(TUNING)
+        cache = RunCache(self.plan, self.folder, self.allow_changes)
+        cache.update()
+        tuning_runs = self._runs_of(TUNING, cache)
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         self.failed += tuning_runs.failed.values()
@@ -79,7 +81,7 @@ class Stages:
                 if name in choices and (best := choices[name].best) is not None:
                     chosen[name] = dict(best.values)
         record.write(self.folder)  # a study that is stopped may have results, too
-        groups = self._final_runs(chosen)
+        groups = self._final_runs(chosen, self._runs_of(FINAL, cache))
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
         cases = [
@@ -108,24 +110,23 @@ class Stages:
         text = chosen_text(study, self.plan, chosen)
         return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases, text)
 
-    def _runs_of(self, stage: str) -> StageRuns:
-        return StageRuns(self.plan, self.folder / stage, self.launch, self._warn, self.allow_changes)
+    def _runs_of(self, stage: str, cache: RunCache) -> StageRuns:
+        return StageRuns(self.plan, self.folder / stage, self.launch, self._warn, cache)
 
-    def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, list[Run]]:
+    def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]], stage: StageRuns) -> dict[str, list[Run]]:
         """Run the chosen settings with the final seeds, and return the complete runs by the name of the method."""
         study, planned = self.study, dict[str, list[PlannedRun]]()
         for method in self.plan.methods:
             for fold in self.plan.folds[method.name]:
                 if (point := chosen.get(in_fold(method.name, fold), chosen.get(method.name))) is not None:
                     planned.setdefault(method.name, []).extend(self.plan.runs(method, point, study.seeds, fold))
-        stage = self._runs_of(FINAL)
         complete = stage.complete([run for runs in planned.values() for run in runs])
         stage.warn_of_other_code()
         self.failed += stage.failed.values()
         scenarios = {case.label: case.scenario for case, _ in self.plan.cases}
         for method in self.plan.methods:
             if lost := [each for each in planned.get(method.name, ()) if each.name not in complete]:
-                paths = folders_of(lost, self.folder / FINAL).values()
+                paths = map(stage.path_of, lost)
                 self._lost += [(path.name, method.name, method.label, scenarios[method.case]) for path in paths]
         groups = {}
         for label in (each.name for each in self.plan.methods):

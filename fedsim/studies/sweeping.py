@@ -11,6 +11,7 @@ from fedsim.core.shell import quoted
 from fedsim.report.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook
+from fedsim.runs.provenance.stale_modules import one_version
 from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.launch import without_main_script
@@ -19,6 +20,7 @@ from fedsim.sweeps.command import run_sweep
 from fedsim.tables import RunList
 
 
+@one_version()
 def sweep(
     *settings: str | Mapping[str, Any],
     jobs: int | None = None,

@@ -2,32 +2,29 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
-from collections.abc import Callable, Mapping, Sequence
+import os
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.concurrency import Allowance
-from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.problems import Problem
-from fedsim.runs import is_complete, load, print_warning
-from fedsim.runs.parts import objects_of
+from fedsim.core.errors import ConfigError
+from fedsim.runs import print_warning
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
-from fedsim.runs.provenance.identity import data_identity, identify
-from fedsim.runs.provenance.stored_files import rewritten_files
+from fedsim.runs.provenance.identity import config_sha256
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
-from fedsim.runs.storage.directory import in_use
 from fedsim.runs.storage.summary import allowance_of
+from fedsim.runs.trust import foreign_code
 from fedsim.simulation.program import ServerProgram
-from fedsim.sweeps.members import Action, MemberRunner, data_key, initial_entry, next_action
-from fedsim.sweeps.shared_data import with_shared_data
+from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
+from fedsim.sweeps.outdated import Redo, is_written, readable_runs, runs_once_at
 
 
-class MemberChecks:
+class MemberChecks(Inputs):
     """Checks members one after the other. Those that differ only in their seeds are prepared once.
 
     Args:
@@ -35,33 +32,9 @@ class MemberChecks:
     """
 
     def __init__(self, runs_here: bool = False) -> None:
+        super().__init__()
         self.runs_here = runs_here
-        self._data: dict[str, dict[str, Any]] = {}
-        """Results of :func:`~fedsim.runs.provenance.identity.data_identity`, by :func:`data_key`."""
-        self._latest: dict[tuple[str, int], Problem] = {}
-        """The latest problem, by :func:`data_key` and seed. Others are not kept, because data may be large."""
         self._kinds: dict[str, Allowance | None] = {}
-
-    def problem_of(self, assembly: Assembly) -> Problem:
-        """Return a problem with the data of a member, which other members share."""
-        key = data_key(assembly), assembly.seed
-        if key not in self._latest:
-            self.forget_data()
-            with with_shared_data(assembly):
-                assembly.prepare()
-            self._latest[key] = assembly.problem
-        return self._latest[key]
-
-    def forget_data(self) -> None:
-        """Free the memory of the latest data."""
-        self._latest.clear()
-
-    def data_of(self, assembly: Assembly) -> dict[str, Any]:
-        """Check that the data of a member can be loaded, and return their identity."""
-        key = data_key(assembly)
-        if key not in self._data:
-            self._data[key] = data_identity(self.problem_of(assembly))
-        return self._data[key]
 
     def check(self, assembly: Assembly, resumed: Path | None = None) -> Allowance | None:
         """Prepare a member as its run will. Its parts cannot be used for a run afterwards.
@@ -110,14 +83,17 @@ class MemberChecks:
             warn: is called with each warning, of the form ``path: text``.
             whole: False to check only the data and the folder.
         """
-        if path and runner.redo and (files := edited_since(assembly.config, assembly.choices, path)):
-            runner.outdated[path], path = files, None
+        self.readings = runner.readings
+        if path and runner.redo:
+            path = self._after_redo(assembly, path, runner.redo)
         if release := runner.readings.choose(assembly, path):
             warn(
                 f"{path or 'a new run'}: reads its data as fedsim {release} did, like the stored runs of this sweep; "
                 'for the corrected reading give another directory or the override "overwrite=true"'
             )
         data = self.data_of(assembly)
+        if foreign_code(assembly.config):
+            self.of(assembly.config, assembly.choices)  # the command keeps these files before its first run starts
         action = Action.START
         if path is not None:
             action = next_action(assembly, path, runner.allow_changes, data, warn, runner.offers_redo)
@@ -130,29 +106,21 @@ class MemberChecks:
                 return action
         return action
 
-
-def changed_files(config: Mapping[str, Any], choices: Mapping[str, str], manifest: Mapping[str, Any]) -> list[str]:
-    """Return the names of the user's files that have another content now than in the manifest of a run."""
-    code = stored if isinstance(stored := manifest.get("own_code"), Mapping) else {}
-    if not (code or manifest.get("traces") or "initial_sha256" in manifest):
-        return []
-    assembly = Assembly({**config, "out": None}, choices)
-    present = identify(assembly.config, assembly.choices, objects_of(assembly))
-    with contextlib.suppress(ConfigError):  # the check of the member reports an unusable model
-        present |= initial_entry(assembly)
-    # If a file is no longer imported, the file that imported it has changed.
-    edited = [name for name, sha256 in code.items() if present["own_code"].get(name, sha256) != sha256]
-    return sorted(edited + rewritten_files(manifest, present))
-
-
-def edited_since(config: Mapping[str, Any], choices: Mapping[str, str], path: Path) -> list[str]:
-    """Return :func:`changed_files` for the run in a folder; none if there is no run, or a process is writing it."""
-    try:
-        manifest = load(path).manifest
-    except FedsimError:  # there is no run yet, or the launcher reports its damage
-        return []
-    files = changed_files(config, choices, manifest)
-    return files if files and (is_complete(path) or not in_use(path)) else []
+    def _after_redo(self, assembly: Assembly, path: Path, redo: Redo) -> Path | None:
+        """Note the moves for a member's folder. Return where its run is until then; None if it will have none."""
+        config, choices = assembly.config, assembly.choices
+        if stored := readable_runs([path]).get(path):
+            if is_written(path) or not (names := self.changed(config, choices, stored)):
+                return path
+            redo.outdated[path] = names
+        elif os.path.lexists(path):
+            return path
+        for earlier in runs_once_at(path):
+            has_settings = earlier.manifest.get("config_sha256") == config_sha256(config)
+            if earlier.path and has_settings and not assembly.overwrite and not self.changed(config, choices, earlier):
+                redo.returning[path] = earlier.path
+                return earlier.path
+        return None if stored else path
 
 
 def print_alike_once(lines: Sequence[str]) -> None:

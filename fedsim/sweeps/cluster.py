@@ -24,24 +24,23 @@ from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.process.threads import limit_threads
 from fedsim.core.repeats import keep_for_run, print_for_a_run, run_warnings, shown_by
+from fedsim.core.snapshot import Snapshot, adopt_snapshot, current_snapshot
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
 from fedsim.runs import load
 from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
-from fedsim.runs.parts import named_code, objects_of
+from fedsim.runs.parts import named_code
 from fedsim.runs.pause_marks import pause_status
-from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
-from fedsim.runs.provenance.identity import PROCESSOR, data_identity, identify, initial_identity, loads_other_data
-from fedsim.runs.provenance.stored_files import rewritten_files
+from fedsim.runs.provenance.identity import PROCESSOR, loads_other_data
 from fedsim.runs.results import format_seconds
 from fedsim.runs.storage.pause import Pause, PausedError
-from fedsim.sweeps.checks import changed_files
 from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.index import Index
-from fedsim.sweeps.members import Action, data_key, next_action
+from fedsim.sweeps.inputs import THE_DATA, Inputs
+from fedsim.sweeps.members import Action, next_action
 
 __all__: list[str] = []
 
@@ -120,7 +119,14 @@ def run_on_cluster(
                     # have changed.
                     fresh = 1 in nodes or any(not name.startswith("fedsim.") for _, name in named_code(run.config))
                     task = tasks[fresh].options(num_gpus=run.gpus)
-                    arguments = run.config, run.choices, *surroundings, run.pause, run.paused_files()
+                    arguments = (
+                        run.config,
+                        run.choices,
+                        *surroundings,
+                        run.pause,
+                        run.paused_files(),
+                        current_snapshot(),
+                    )
                     running[task.remote(run.early_warnings, *arguments)] = run
                 index.write()
                 ended = len(runs) - len(waiting) - len(running)
@@ -162,37 +168,17 @@ def _check_head(head: str, this_node: tuple[str, int]) -> None:
     raise PoolLostError(f"the Ray cluster at {head} is gone")
 
 
-class Inputs:
-    """The hashes of what runs read on this machine. Equal data are loaded once."""
-
-    def __init__(self, readings: Readings | None = None) -> None:
-        self.readings = readings or Readings()
-        self._known: dict[tuple[str, int | None], dict[str, Any]] = {}
-
-    def of(self, assembly: Assembly, for_its_seed: bool = False) -> dict[str, Any]:
-        """Return the entries of an identity for the data and ``initial``; by default those of any seed."""
-        key = data_key(assembly), assembly.seed if for_its_seed else None
-        if key not in self._known:
-            self.readings.choose(assembly, None)
-            assembly.prepare()
-            problem, initial = assembly.problem, assembly.initial
-            of_model = {} if initial is None else initial_identity(problem, starting_model(initial, problem))
-            self._known[key] = data_identity(problem) | of_model
-        return self._known[key]
-
-    def differences(self, run: ClusterRun, manifest: Mapping[str, Any]) -> list[str]:
-        """Return what was different on the node that has made a run, given its manifest."""
-        assembly = Assembly({**run.config, "out": None}, run.choices)
-        here = identify(assembly.config, assembly.choices, objects_of(assembly)) | self.of(assembly)
-        if here["data_depends_on_seed"]:
-            # Data that are computed may have other last bits on another processor.
-            is_alike = all(here[key] == manifest.get(key) for key in PROCESSOR)
-            here["data_sha256"] = (self.of(assembly, for_its_seed=True) if is_alike else manifest)["data_sha256"]
-        has_other_data = here["data_sha256"] != manifest.get("data_sha256") or loads_other_data(manifest, here)
-        files = {*changed_files(run.config, run.choices, manifest), *rewritten_files(manifest, here)}
-        if has_other_data:
-            return [*sorted(files), "the data"]
-        return sorted(files)
+def _other_inputs(run: ClusterRun, manifest: Mapping[str, Any], inputs: Inputs) -> list[str]:
+    """Return what was different on the node that has made a run, given its manifest."""
+    names, here = inputs.changed_files(run.config, run.choices, manifest), inputs.of(run.config, run.choices)
+    has_other_data = loads_other_data(manifest, here)
+    # Data that are computed from the seed may have other last bits on another processor.
+    if here["data_depends_on_seed"] and all(here[key] == manifest.get(key) for key in PROCESSOR):
+        problem = inputs.problem_of(inputs.assembly(run.config, run.choices))
+        has_other_data |= problem.data_sha256() != manifest.get("data_sha256")
+    if has_other_data:
+        names.append(THE_DATA)
+    return names
 
 
 class _Returned(NamedTuple):
@@ -213,13 +199,14 @@ def _run_with_warnings(early_warnings: Sequence[str], *arguments: Any) -> _Retur
 def _run_on_node(
     config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None,
     settings: Mapping[str, Any] | None = None, readings: Readings | None = None, pause: Pause | None = None,
-    paused_files: Mapping[str, bytes] | None = None,
+    paused_files: Mapping[str, bytes] | None = None, snapshot: Snapshot | None = None,
 ) -> dict[str, bytes] | Failure:  # fmt: skip
     """Make a run, and return the content of its files by relative path; or its error."""
     limit_threads(1)  # the task has reserved one core
     with contextlib.suppress(OSError):  # only runs with the user's data or code need the folder
         os.chdir(start_folder)
     adopt_settings(settings or {})
+    adopt_snapshot(snapshot)
     receive(code)
     with tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
         out = Path(temporary, "run")
@@ -268,7 +255,7 @@ def _receive(files: Mapping[str, bytes] | Failure, run: ClusterRun, inputs: Inpu
     path = run.path
     if not isinstance(files, Failure):
         manifest = json.loads(files.get("manifest.json") or files[IDENTITY_FILE])
-        if others := inputs.differences(run, manifest):
+        if others := _other_inputs(run, manifest, inputs):
             files = Failure(
                 f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
             )

@@ -28,6 +28,7 @@ from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.repeats import is_new, keep_for_run, run_warnings, shown_texts
+from fedsim.core.snapshot import Snapshot, adopt_snapshot, current_snapshot
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
@@ -47,12 +48,13 @@ from fedsim.runs.provenance.identity import (
     with_files_of,
 )
 from fedsim.runs.provenance.record import RecordMaker
-from fedsim.runs.provenance.stored_files import rewritten_files
+from fedsim.runs.provenance.stored_files import edited_code, rewritten_files
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
+from fedsim.sweeps.outdated import Redo
 from fedsim.sweeps.script_values import lost_value, module_values
 from fedsim.sweeps.shared_data import with_shared_data
 
@@ -175,7 +177,7 @@ def _action_for(
     stored = load(path) if complete else load_unfinished(path)
     with stored_kernel(assembly.pool, None if complete and not has_final_state(stored) else path):
         identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
-    identity |= RecordMaker(assembly, assembly.config).entries(assembly.config)
+    identity |= RecordMaker(assembly, assembly.config).entries(assembly.config) | initial_entry(assembly)
     old_manifest = stored.manifest
     settings = setting_changes(stored, assembly.config, identity)
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
@@ -187,14 +189,11 @@ def _action_for(
     # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
     if data is not None and loads_other_data(old_manifest, data):
         file = f", or restore {identity['data_path']}" if identity["data_path"] else ""
-        raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}")
-    identity |= initial_entry(assembly)
+        redo = "; --redo repeats only such runs" if offers_redo else ""
+        raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}{redo}")
     changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity)))
-    own = old_manifest.get("own_code")
-    is_edited = isinstance(own, Mapping) and any(identity["own_code"].get(key, own[key]) != own[key] for key in own)
-    is_edited |= bool(rewritten_files(old_manifest, identity))
     redo = ""
-    if is_edited and offers_redo:
+    if offers_redo and (edited_code(old_manifest, identity) or rewritten_files(old_manifest, identity)):
         redo = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
     if complete and not settings:
         if changed:
@@ -257,8 +256,8 @@ class MemberRunner:
         code: the classes of a notebook that members use.
         settings: those of torch and NumPy in the process that has started the sweep.
         values: those in the user's modules in that process.
-        redo: make runs again for which the user's files have changed.
-        outdated: the changed files of such runs, by folder. They are set aside after all members have been checked.
+        snapshot: the user's files as the command has read them.
+        redo: collects the runs to make again, because the user's files have changed; None without ``--redo``.
         final_runs: while a study tunes, the number of runs that follow, for the estimate of its time.
         shown: the warnings that the command has printed.
         early_warnings: those from the composition of each member's settings, for its ``run.log``.
@@ -276,8 +275,8 @@ class MemberRunner:
     code: GivenCode | None = field(default_factory=given_code)
     settings: Mapping[str, Any] = field(default_factory=process_settings)
     values: Mapping[str, str] = field(default_factory=module_values)
-    redo: bool = False
-    outdated: dict[Path, list[str]] = field(default_factory=dict)
+    snapshot: Snapshot | None = field(default_factory=current_snapshot)
+    redo: Redo | None = None
     final_runs: int = 0
     shown: Collection[str] = field(default_factory=shown_texts)
     early_warnings: dict[MemberKey, Sequence[str]] = field(default_factory=dict)
@@ -309,6 +308,7 @@ class MemberRunner:
     ) -> float | None:  # fmt: skip
         """Execute the actions that :func:`next_action` returns, until the member in ``path`` is complete or paused."""
         adopt_settings(self.settings)
+        adopt_snapshot(self.snapshot)
         receive(self.code)
         shown_texts().update(self.shown)
         for text in self.early_warnings.get(member_key(values, choices), ()):

@@ -1,38 +1,119 @@
-"""Moves runs that were made with other files of the user out of the way of a sweep or a study."""
+"""Moves runs that were made with other files of the user out of the way of a sweep or a study, and back."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+import glob
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import count
 from pathlib import Path
 
 from fedsim.core.errors import FedsimError
-from fedsim.runs import print_warning
+from fedsim.runs import Run, is_complete, load, print_warning
+from fedsim.runs.loading import MARKER
+from fedsim.runs.storage.directory import in_use
 
 OUTDATED = ".outdated"
-"""The folder with the runs that were made again. Reports skip hidden folders unless they are named."""
+"""The folder with the runs that were set aside. Reports skip hidden folders unless they are named."""
+
+
+def readable_runs(paths: Iterable[Path]) -> dict[Path, Run]:
+    """Return those runs that have begun and can be read, by folder. The launcher reports the others."""
+    runs = {}
+    for path in paths:
+        with contextlib.suppress(FedsimError):
+            if (path / MARKER).is_file() and isinstance((run := load(path)).manifest.get("choices"), Mapping):
+                runs[path] = run
+    return runs
+
+
+def is_written(path: Path) -> bool:
+    """Return whether a process is making the run in a folder, which must then stay where it is."""
+    return not is_complete(path) and in_use(path)
+
+
+def earlier_runs(home: Path, folder: str = "*", name: str = "*") -> list[Run]:
+    """Return the runs that were set aside in ``home``, complete ones first. The other arguments are patterns."""
+    runs = readable_runs(sorted((home / OUTDATED).glob(f"{folder}_*/{name}")))
+    return sorted(runs.values(), key=lambda run: not run.finished)
+
+
+def runs_once_at(path: Path) -> list[Run]:
+    """Return the runs that a sweep has moved away from a path."""
+    return earlier_runs(path.parent, name=glob.escape(path.name))
+
+
+def set_aside(paths: Iterable[Path], home: Path) -> None:
+    """Move runs to a new folder within ``home``, one for each sweep.
+
+    Raises:
+        FedsimError: if they cannot be moved.
+    """
+    places: dict[Path, Path] = {}
+    for path in paths:
+        if path.parent not in places:
+            numbered = (home / OUTDATED / f"{path.absolute().parent.name}_{number}" for number in count(1))
+            places[path.parent] = next(each for each in numbered if not each.exists())
+        _move(path, places[path.parent] / path.name)
+
+
+def bring_back(earlier: Path, path: Path) -> None:
+    """Move a run that was set aside to a free path; errors as for :func:`set_aside`."""
+    _move(earlier, path)
+    with contextlib.suppress(OSError):  # only empty folders can be removed
+        earlier.parent.rmdir()
+        earlier.parent.parent.rmdir()
+
+
+def _move(source: Path, target: Path) -> None:
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        source.rename(target)
+    except OSError as error:
+        if source.exists():  # otherwise another job of the same command has moved it
+            raise FedsimError(f"{source}: cannot be moved to {target}: {error.strerror or error}") from None
 
 
 def describe(outdated: Mapping[Path, Sequence[str]]) -> str:
     """Return a text about some runs, given the changed files of each."""
     files = sorted({name for names in outdated.values() for name in names})
-    return f"{len(outdated)} run{'s' if len(outdated) > 1 else ''} used another version of {', '.join(files)}"
+    return f"{_runs(len(outdated))} used another version of {', '.join(files)}"
 
 
-def set_aside(outdated: Mapping[Path, Sequence[str]], folder: Path, home: Path | None = None) -> None:
-    """Move runs of the sweep in ``folder`` to a new folder within ``home``, by default that of the sweep, and say so.
+def announce(home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, repeated: int) -> None:
+    """Print one line about the runs that were set aside and brought back, and how many may be made again."""
+    parts = []
+    if outdated:
+        parts.append(f"{describe(outdated)}; moved to {home / OUTDATED}")
+    if returned:
+        parts.append(f"{_runs(returned)} of the present files came back from {OUTDATED}")
+    if repeated:
+        parts.append(f"up to {_runs(repeated)} will be repeated with the present files")
+    if parts:
+        print_warning("; ".join(parts))
 
-    Raises:
-        FedsimError: if they cannot be moved.
+
+def _runs(number: int) -> str:
+    return f"{number} run{'s' if number > 1 else ''}"
+
+
+class Redo:
+    """The moves that ``--redo`` makes in a sweep, after all members have been checked.
+
+    Attributes:
+        outdated: the changed files of the runs to set aside, by folder.
+        returning: the earlier runs of the present files, by the folder that gets them.
     """
-    if not outdated:
-        return
-    places = ((home or folder) / OUTDATED / f"{folder.name}_{number}" for number in count(1))
-    place = next(each for each in places if not each.exists())
-    try:
-        for path in outdated:
-            (moved := place / path.relative_to(folder)).parent.mkdir(parents=True, exist_ok=True)
-            path.rename(moved)
-    except OSError as error:
-        raise FedsimError(f"{place}: outdated runs cannot be moved here: {error.strerror or error}") from None
-    print_warning(f"{folder.name}: {describe(outdated)}; moved to {place}, and repeated with the present files")
+
+    def __init__(self) -> None:
+        self.outdated: dict[Path, list[str]] = {}
+        self.returning: dict[Path, Path] = {}
+
+    def move_runs(self, folder: Path) -> None:
+        """Make and announce the moves within the folder of the sweep."""
+        set_aside(self.outdated, folder)
+        for path, earlier in self.returning.items():
+            bring_back(earlier, path)
+        announce(folder, self.outdated, len(self.returning), len(self.outdated.keys() - self.returning.keys()))
+        self.outdated.clear()
+        self.returning.clear()

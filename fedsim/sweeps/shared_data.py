@@ -1,7 +1,8 @@
 """Lets the runs of one command load and hash equal data once.
 
 The first process that needs a data set saves it in a temporary folder. The others map this file into their memory, copy
-on write: they share its pages, and a run that changes its examples changes only its own.
+on write: they share its pages, and a run that changes its examples changes only its own. So the runs also get the
+version that the command has read first, if the user replaces her files meanwhile.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from fedsim.core.process import usable_memory
 from fedsim.core.process.settings import process_settings
 from fedsim.core.repeats import run_warnings
 from fedsim.data.dataset import Dataset
-from fedsim.data.images import Cifar10, IdxImages
 from fedsim.data.reading import Reading, applied_readings
 from fedsim.data.tables.folders import matches
 
@@ -72,8 +72,7 @@ class _SharedReading(Reading):
         is_todays = all(type(each) in (Reading, _SharedReading) for each in applied_readings())
         if source is not self._source or encoding is not None or not is_todays or getattr(source, "lazy", False):
             return load(source, targets, encoding)
-        files = _file_states(source)
-        key = repr([self._settings, targets, process_settings(), files])
+        key = repr([self._settings, targets, process_settings()])
         path = self._folder / hashlib.sha256(key.encode()).hexdigest()
         if path.exists():
             data, sha256, warned = torch.load(path, mmap=True, weights_only=False)  # only this user can write here
@@ -83,7 +82,7 @@ class _SharedReading(Reading):
         with run_warnings() as warned:
             data, sha256 = load(source, targets, encoding)
         if data.is_lazy:  # texts, which take about as much as their files
-            size = sum(each[1] for each in files)
+            size = _size_of_files(source)
         else:
             size = data.train_x.nbytes + data.test_x.nbytes
         with contextlib.suppress(OSError, RuntimeError):  # torch raises the second for a full disk
@@ -98,20 +97,8 @@ class _SharedReading(Reading):
         return size <= LARGEST_SHARE * min(shutil.disk_usage(self._folder).free, usable_memory())
 
 
-def _file_states(source: Any) -> list[tuple[str, int, int, int]]:
-    """Return path, size and times of change of all files that a source may read, except those of packages."""
-    places = [place for name in ("path", "images") if (place := getattr(source, name, None))]
-    waiting = [str(each) for place in places for each in matches(place)]
-    if isinstance(source, (IdxImages, Cifar10)):  # their folder may have those of other data sets
-        waiting = [str(each) for each in Path(source.path).glob("*") if each.is_file()]
-    states, visited = [], set()
-    while waiting:
-        path = waiting.pop()
-        with contextlib.suppress(OSError):  # the source reports a file that it needs
-            if not os.path.isdir(path):
-                status = os.stat(path)
-                states.append((path, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
-            elif (folder := os.path.realpath(path)) not in visited:  # links may form a loop
-                visited.add(folder)
-                waiting += [os.path.join(path, name) for name in os.listdir(path)]
-    return sorted(states)
+def _size_of_files(source: Any) -> int:
+    """Return the bytes of the files that a source reads."""
+    places = [each for name in ("path", "images") if (place := getattr(source, name, None)) for each in matches(place)]
+    files = [file for each in map(Path, places) for file in (each, *each.rglob("*")) if file.is_file()]
+    return sum(each.stat().st_size for each in files)

@@ -14,7 +14,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.strategies.dfedavg import DFedAvg
-from fedsim.sweeps.checks import changed_files
+from fedsim.sweeps.inputs import Inputs
 
 SMALL = "data=npz data.path=data.npz model=logistic clients=3 cohort=3 problem.validation=0 checkpoint.keep_final=true"
 EDGES = "0,1\n1,2\n", "0,2\n1,2\n"
@@ -42,6 +42,10 @@ def written(group, version):
 
 def composed(*words):
     return compose_run(["rounds=1", *words], Path.cwd())
+
+
+def changed_files(config, choices, manifest):
+    return Inputs().changed_files(config, choices, manifest)
 
 
 def run(*words):

@@ -22,8 +22,9 @@ from fedsim.core.repeats import run_warnings
 from fedsim.flower.launch import local
 from fedsim.flower.messages import DeploymentSettings
 from fedsim.flower.server.attendance import Attendance
-from fedsim.sweeps.cluster import ClusterRun, Inputs, run_on_cluster
+from fedsim.sweeps.cluster import ClusterRun, run_on_cluster
 from fedsim.sweeps.index import Index
+from fedsim.sweeps.inputs import Inputs
 
 CODE = """import os
 from fedsim.core.errors import warn_once

@@ -81,11 +81,13 @@ def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest
 
 @pytest.mark.repeats
 @pytest.mark.parametrize("path", ["rows/train.csv", "rows", "'rows/*.csv'"])
-def test_an_edited_file_is_read_again(path: str) -> None:
+def test_an_edited_file_counts_from_the_next_command(path: str) -> None:
     words = [*TABLE, f"data.path={path}"]
     with sharing_data():
         before = prepared(*words).data_sha256()
         write_table(5)
+        assert prepared(*words).data_sha256() == before
+    with sharing_data():
         after = prepared(*words).data_sha256()
     assert before != after == prepared(*words).data_sha256()
 
