@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import starmap
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from fedsim.problems.evaluating.example_sets import ExampleSet
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY
 from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.loss_of_batches import LossOfBatches
 from fedsim.problems.supervised import Supervised, evaluator_of, fault_of_copies, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import copy_with, has_gradient_hooks
@@ -66,7 +68,7 @@ class ExamplesAtServer(ServerExamples):
     @override
     def outputs(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
         def compute(x: Tensor) -> Tensor:
-            # A loss keeps the batches of a CPU, because a weighted mean is not the mean over its parts.
+            # A loss keeps the batches of a CPU, because a module's own loss may relate the examples of a batch.
             largest = None if x.is_cpu else self._problems[architecture].micro_batch
             return torch.cat([forward.outputs for _, forward in self._passes(x, rows, architecture, largest)])
 
@@ -74,16 +76,22 @@ class ExamplesAtServer(ServerExamples):
 
     @override
     def loss(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
-        return self._computed(x, lambda x: torch.stack(list(self._parts_of_loss(x, rows, architecture))).sum())
+        def compute(x: Tensor) -> Tensor:
+            loss = self._loss_of(rows, architecture)
+            parts = list(starmap(loss.part, self._passes(x, rows, architecture)))
+            return loss.of_all_outputs() if loss.is_joint() else torch.stack(parts).sum() * loss.factor()
+
+        return self._computed(x, compute)
 
     @override
     def gradient(self, x: Tensor, rows: Rows | None = None, architecture: int = 0) -> Tensor:
         home, x = x.device, x.detach().to(self.device).requires_grad_()
-        total = torch.zeros_like(x)
+        loss = self._loss_of(rows, architecture)
         with torch.enable_grad(), self._reproducible(has_gradient=True):
-            for part in self._parts_of_loss(x, rows, architecture):  # one at a time, so that memory holds one batch
-                torch.autograd.backward(part)  # `grad` cannot pass a reentrant checkpoint
-                total, x.grad = total + x.grad, None  # type: ignore[operator]
+            total = _gradient_of_sum(starmap(loss.part, self._passes(x, rows, architecture)), x) * loss.factor()
+            if loss.is_joint():  # the passes are repeated only to save memory, so the clock counts them once
+                again = zip(self._passes(x, rows, architecture, is_charged=False), loss.output_gradients(), strict=True)
+                total = _gradient_of_sum(((forward.outputs * each).sum() for (_, forward), each in again), x)
         return total.to(home)
 
     @contextmanager
@@ -112,15 +120,13 @@ class ExamplesAtServer(ServerExamples):
         with torch.enable_grad():  # as in the forward pass, which a checkpoint repeats
             self.backward_flags.enter_context(self._reproducible(has_gradient=True))
 
-    def _parts_of_loss(self, x: Tensor, rows: Rows | None, architecture: int) -> Iterator[Tensor]:
+    def _loss_of(self, rows: Rows | None, architecture: int) -> LossOfBatches:
         if self._why_unlabelled:
             raise ConfigError(f"problem.server_examples: the loss needs labels, but {self._why_unlabelled}")
-        count = len(self if rows is None else rows)
-        for batch, forward in self._passes(x, rows, architecture):
-            yield batch.loss_of(forward) * (len(batch) / count)
+        return LossOfBatches(gradients_of(self._problems[architecture]).flat.loss, len(self if rows is None else rows))
 
     def _passes(
-        self, x: Tensor, rows: Rows | None, architecture: int, largest_batch: int | None = None
+        self, x: Tensor, rows: Rows | None, architecture: int, largest_batch: int | None = None, is_charged: bool = True
     ) -> Iterator[tuple[Batch, Forward]]:
         """Yield the batches of some rows, each with the forward pass of the model ``x``."""
         problem = self._problems[architecture]
@@ -154,7 +160,7 @@ class ExamplesAtServer(ServerExamples):
             }
             batch = flat.batch(*(pair if x.is_cpu else moved(pair, x.device)))
             forward = batch.forward(self._models[architecture](tensors))
-            if self._charge is not None:
+            if self._charge is not None and is_charged:
                 self._charge(architecture, "forward", len(batch))
                 result: Any = forward.loss if forward.outputs is None else forward.outputs
                 if result.requires_grad:
@@ -164,6 +170,14 @@ class ExamplesAtServer(ServerExamples):
     def _on_backward(self, architecture: int, examples: int, _: Tensor) -> None:
         assert self._charge is not None
         self._charge(architecture, "backward", examples)
+
+
+def _gradient_of_sum(terms: Iterator[Tensor], x: Tensor) -> Tensor:
+    total = torch.zeros_like(x)
+    for term in terms:  # one at a time, so that memory holds one batch
+        torch.autograd.backward(term)  # `grad` cannot pass a reentrant checkpoint
+        total, x.grad = total + x.grad, None  # type: ignore[operator]
+    return total
 
 
 def _swapping(module: nn.Module, tensors: dict[str, Tensor]) -> Callable[..., Any]:

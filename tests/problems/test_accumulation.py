@@ -23,6 +23,8 @@ def run_with(kind, micro_batch):
     if kind == "gaps":  # some parts have no label at all
         x, y = torch.randn(40, 2, 3), torch.randint(3, (40, 2)).masked_fill(torch.rand(40, 2) < 0.7, -100)
     options = {"class_weights": [1, 2, 7]} if kind == "weights" else {}
+    if kind == "module":
+        options["loss"] = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 7.0]), ignore_index=1)
     data = fedsim.Dataset(x, y, x, y, 3, targets=targets)
     problem = fedsim.Classification(data, model, Iid(), targets, micro_batch=micro_batch, **options)
     rule = (Penalised if kind == "own loss" else fedsim.LocalSGD)(batch_size=None if kind == "own loss" else 11)
@@ -30,7 +32,7 @@ def run_with(kind, micro_batch):
 
 
 @pytest.mark.repeats
-@pytest.mark.parametrize("kind", ["plain", "gaps", "weights", "own loss"])
+@pytest.mark.parametrize("kind", ["plain", "gaps", "weights", "module", "own loss"])
 def test_parts_of_a_batch_give_its_step_and_its_loss(kind, monkeypatch):
     whole, sizes, linear = run_with(kind, None), set(), nn.functional.linear
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -9,6 +11,7 @@ import torch
 from PIL import Image
 from support import interrupted
 from support.small_federation import CLIENTS, Normed, arrays, problem, simulate, small
+from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
@@ -70,6 +73,71 @@ def test_outputs_loss_and_gradient_are_those_of_the_module(model):
     factor = torch.ones((), requires_grad=True)
     fed.server_examples.loss(factor * fed.model, rows).backward()
     torch.testing.assert_close(factor.grad, gradient @ fed.model)
+
+
+WEIGHTS = torch.tensor([1.0, 2.0, 9.0])
+
+
+def weighted(outputs, targets):
+    return cross_entropy(outputs, targets, WEIGHTS)
+
+
+def of_positions(outputs, targets, weights=None):
+    return cross_entropy(outputs.flatten(0, -2), targets.flatten(), weights)
+
+
+def soft_dice(outputs, targets):
+    shares, true = outputs.softmax(1)[:, 0], targets == 0
+    return 1 - 2 * shares[true].sum() / (shares.sum() + true.sum() + 1)
+
+
+LOSSES = {  # the positions of an example, the problem's settings, and the loss of all examples in one batch
+    "class weights": ((), {"class_weights": WEIGHTS.tolist()}, weighted),
+    "tokens": ((5,), {}, of_positions),
+    "weighted pixels": ((2, 2), {"class_weights": WEIGHTS.tolist()}, partial(of_positions, weights=WEIGHTS)),
+    "module": (
+        (),
+        {"loss": nn.CrossEntropyLoss(WEIGHTS, ignore_index=0)},
+        nn.CrossEntropyLoss(WEIGHTS, ignore_index=0),
+    ),
+    "function": ((), {"loss": weighted}, weighted),
+    "no mean": ((), {"loss": soft_dice}, soft_dice),
+}
+
+
+@pytest.mark.repeats_except(2)
+@pytest.mark.parametrize("kind", LOSSES)
+def test_loss_and_gradient_do_not_depend_on_the_batches(kind, monkeypatch):
+    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
+    torch.manual_seed(0)
+    positions, settings, loss_of = LOSSES[kind]
+    x, y = torch.randn(90, *positions, 4), torch.arange(90) // 30  # class by class, so that batches differ
+    if positions:  # the first batches have no label
+        y = torch.randint(3, (90, *positions))
+        y = y.masked_fill(torch.rand(y.shape).movedim(0, -1).gt(torch.linspace(-0.5, 1, 90)).movedim(-1, 0), -100)
+    targets = "sequence" if positions else "classes"
+    data = fedsim.Dataset(x, y, x[-9:], y[-9:], 3, targets=targets)
+    module = nn.Conv2d(4, 3, 1) if len(positions) == 2 else nn.Linear(4, 3)
+    made = fedsim.Classification(data, module, Iid(), targets, server_examples=0.5, **settings)
+    fed, (x, y) = federation(made), server_share(made).whole()
+    for scale in (1, 0):  # with equal outputs, any weights give the same loss, but not the same gradient
+        model = (scale * fed.model).requires_grad_()
+        outputs = torch.func.functional_call(module, fed.layout.split(model), x)
+        expected = loss_of(outputs.movedim(1, -1) if len(positions) == 2 else outputs, y)
+        (gradient,) = torch.autograd.grad(expected, model)
+        torch.testing.assert_close(fed.server_examples.loss(model.detach()), expected)
+        torch.testing.assert_close(fed.server_examples.gradient(model), gradient)
+        torch.testing.assert_close(torch.autograd.grad(fed.server_examples.loss(model), model)[0], gradient)
+
+
+@pytest.mark.repeats
+def test_the_clock_counts_the_passes_for_a_loss_of_all_outputs_once(monkeypatch):
+    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 4)
+    system = fedsim.System(ConstantCompute(1e-9, server_gflops=1e-6))
+    runs = (
+        simulate(Trusting(), problem(server_examples=0.2, loss=each), 1, system=system) for each in (None, soft_dice)
+    )
+    assert len({run.totals["time"] for run in runs}) == 1
 
 
 @pytest.mark.repeats

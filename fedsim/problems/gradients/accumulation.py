@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedsim.core import step_losses
 from fedsim.core.device_copies import readable
@@ -26,6 +26,9 @@ def weight_in_mean(loss: Measure, targets: Tensor, shift: bool) -> float:
         targets = targets[:, 1:]
     if isinstance(function, CrossEntropy) and function.weights is not None and not function.by_example:
         return float(torch.tensor(function.weights)[targets[targets != IGNORED].cpu()].sum())
+    if (type(function) is nn.CrossEntropyLoss or type(function) is nn.NLLLoss) and function.reduction == "mean":
+        labels = targets[targets != function.ignore_index].cpu()
+        return float(len(labels) if function.weight is None else function.weight.cpu().double()[labels].sum())
     return float(label_counts(targets).sum())
 
 

@@ -264,7 +264,7 @@ def finished(
         else:
             last = each if each.finish is None else Measure(each.name, each.finish)
             groups = ([piece for part in parts for piece in part.pieces[name][group]] for group in range(len(sizes)))
-            results[name] = np.array([_measure_group(name, last, *_joined(group)) for group in groups])
+            results[name] = np.array([_measure_group(name, last, *joined(group)) for group in groups])
     return results
 
 
@@ -283,9 +283,9 @@ def _group_means(values: NDArray[Any], weights: NDArray[Any], groups: NDArray[An
         return np.bincount(groups, np.where(weights > 0, values, 0) * weights) / np.bincount(groups, weights)
 
 
-def _joined(pieces: list[Any]) -> list[Tensor]:
+def joined(pieces: list[Any]) -> list[Tensor]:
     """Concatenate pairs of outputs and targets. Shorter sequences are padded with positions that have no label."""
-    joined = []
+    whole = []
     for tensors, padding in zip(zip(*pieces, strict=True), (0, IGNORED), strict=True):
         shape = [max(sizes) for sizes in zip(*(each.shape[1:] for each in tensors), strict=True)]
         padded = []
@@ -295,8 +295,8 @@ def _joined(pieces: list[Any]) -> list[Tensor]:
                 raise SimulationError("problem.metrics: this metric needs targets of one shape in all batches")
             widths = [width for size in reversed(missing) for width in (0, size)]
             padded.append(functional.pad(each, widths, value=padding) if any(missing) else each)
-        joined.append(torch.cat(padded))
-    return joined
+        whole.append(torch.cat(padded))
+    return whole
 
 
 def _measure_group(column: str, measure: Measure, outputs: Tensor, targets: Tensor) -> float:
