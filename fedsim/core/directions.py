@@ -44,8 +44,8 @@ _OWN_COLUMNS = {
 """Directions of the columns of fedsim whose names have none of these words."""
 
 _SHARES = {
-    "accuracy", "auc", "average_precision", "balanced_accuracy", "c_index", "entity_f1", "macro_f1", "sensitivity",
-    "specificity",
+    "accuracy", "auc", "average_precision", "balanced_accuracy", "c_index", "entity_f1", "macro_f1", "precision",
+    "recall", "sensitivity", "specificity",
 }  # fmt: skip
 
 _PREFIXES = re.compile(r"^(?:(?:own|personal|client|nodes|average|model_\d+|val)_)+")

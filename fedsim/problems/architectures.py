@@ -134,5 +134,5 @@ def mean_over_clients(problem: Problem, metrics: Sequence[Mapping[str, float]]) 
     """Return the mean over clients of the metrics of each architecture, followed by these with their prefixes."""
     counts = np.bincount(architecture_of(problem), problem.samples > 0, minlength=len(metrics))
     shares = [(float(count / counts.sum()), own) for count, own in zip(counts, metrics, strict=True) if count]
-    means = {name: sum(share * own[name] for share, own in shares) for name in metrics[0]}
+    means = {name: sum(share * own.get(name, np.nan) for share, own in shares) for name in metrics[0]}
     return means | {f"{PREFIX}{a}_{name}": value for a, own in enumerate(metrics) for name, value in own.items()}

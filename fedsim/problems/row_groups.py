@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import Evaluator, within_memory
-from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches
+from fedsim.problems.scoring.measures import Measure, Measured, measure_batches
 from fedsim.problems.scoring.metrics import mean_absolute_error
 from fedsim.problems.scoring.predictors import ClassChoices
 
@@ -24,7 +24,7 @@ Rows = NDArray[np.int64]
 
 def measure_rows(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> dict[str, NDArray[np.float64]]:
     """Return the loss and the metrics of the model ``x [d]`` on each group of test rows, ``[groups]`` each."""
-    return finished(evaluator.measures, [_measured(evaluator, x, groups)], list(map(len, groups)))
+    return evaluator.results([_measured(evaluator, x, groups)], list(map(len, groups)))
 
 
 def jackknife_parts(rows: Rows, units: Rows, most: int) -> list[Rows]:
@@ -35,19 +35,19 @@ def jackknife_parts(rows: Rows, units: Rows, most: int) -> list[Rows]:
 
 def jackknife(evaluator: Evaluator, x: Tensor, groups: Sequence[Rows]) -> dict[str, list[float]]:
     """Return the loss and the metrics on some groups of test rows, without each group in turn."""
-    measures, sizes = evaluator.measures, list(map(len, groups))
+    sizes = list(map(len, groups))
     if len(groups) == 1:
-        return {name: [np.nan] for name in measures}
+        return {name: [np.nan] for name in evaluator.columns}
     whole = _measured(evaluator, x, groups)
     part_of_row = torch.from_numpy(np.repeat(np.arange(len(sizes)), sizes))
-    results: dict[str, list[float]] = {name: [] for name in measures}
+    results: dict[str, list[float]] = {}
     for part, size in enumerate(sizes):
         kept = part_of_row != part
         values = {name: [torch.cat(each)[kept]] for name, each in whole.values.items()}
         pieces = {name: [[*chain(*each[:part], *each[part + 1 :])]] for name, each in whole.pieces.items()}
         rest = Measured(values, pieces, [torch.cat(whole.counts)[kept]])
-        for name, (value,) in finished(measures, [rest], [sum(sizes) - size]).items():
-            results[name].append(float(value))
+        for name, (value,) in evaluator.results([rest], [sum(sizes) - size]).items():
+            results.setdefault(name, [np.nan] * len(sizes))[part] = float(value)
     return results
 
 

@@ -171,11 +171,12 @@ class Supervised(LabelledProblem):
             that returns one number, or one number for each example. Default: ``model`` if the module takes labels and
             returns a loss, else the first of these names that suits the targets.
         metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``balanced_accuracy``,
-            ``sensitivity``, ``specificity``, ``average_precision``, ``brier_score``, ``perplexity``, ``entity_f1``,
-            ``mean_absolute_error``, ``r2``, ``c_index``, functions of all outputs and targets, a list of names and
-            functions, or a mapping from columns to names and functions. The run key ``target`` refers to the first
-            metric. Default: ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers,
-            ``c_index`` of survival.
+            ``sensitivity`` or ``recall``, ``specificity``, ``precision``, ``average_precision``, ``brier_score``,
+            ``perplexity``, ``entity_f1``, ``mean_absolute_error``, ``r2``, ``c_index``, functions of all outputs and
+            targets, a list of names and functions, or a mapping from columns to names and functions. A function may
+            return a mapping, whose entries become columns. The run key ``target`` refers to the first column.
+            Default: ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers, ``c_index``
+            of survival.
         class_weights: weights of the classes, against class imbalance; None for equal weights. ``cross_entropy`` takes
             the weighted mean of each batch, as torch does, so the weights cancel in batches of one class. With
             ``weighted_cross_entropy`` they do not. ``balanced`` gives each class of the training set the same total
@@ -202,8 +203,9 @@ class Supervised(LabelledProblem):
         monitor: what ``target``, ``patience``, the best model and searches follow: ``shared``, the first metric of the
             global model on the validation set, or ``personal``, its mean over the clients, each with its own model on
             its validation examples (``client_validation``).
-        positive: label of the class to which ``sensitivity``, ``specificity`` and ``average_precision`` refer. Default:
-            of two classes the larger number, the one that says yes, or else the rarer one; of more, the mean over all.
+        positive: label of the class to which ``sensitivity``, ``recall``, ``specificity``, ``precision`` and
+            ``average_precision`` refer. Default: of two classes the larger number, the one that says yes, or else the
+            rarer one; of more, the mean over all.
         scale_targets: whether the model learns standardised numbers. Metrics and predictions keep the unit of the
             data; the loss is that of the standardised numbers.
         micro_batch: gradient accumulation: at most this many examples of a batch are computed at once, which saves
@@ -249,7 +251,9 @@ class Supervised(LabelledProblem):
     _last_examples: tuple[int, tuple[Any, Tensor]] | None = None
 
     _derived_target: tuple[str, str] | None = None
-    """The ``target_metric`` that the constructor has chosen."""
+    """The ``target_metric`` that follows from the settings."""
+    _fedsim_entries: Mapping[str, list[str]] | None = None
+    """The columns of each metric that returns a mapping; None until the preparation has tried the metrics."""
 
     _trains_below_adapters = False
     """Whether the run's strategy changes the weights below the adapters of a model of peft."""
@@ -364,7 +368,7 @@ class Supervised(LabelledProblem):
         if not (isinstance(self.model, (nn.Module, Model)) or callable(self.model)):
             raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
         self.better = type(self).better if better is None else better
-        stated = self._stated_directions()
+        self._stated_directions()  # checks the setting
         self.client_parts = tuple(part for part, share in held_out.client_shares(self).items() if share)
         held_out.choose_client_tests(self)
         self.monitor = check_choice("monitor", monitor, ("shared", "personal"))
@@ -374,19 +378,20 @@ class Supervised(LabelledProblem):
         is_validated = self.validation or (self._has_personal_models and self.client_validation)
         # Otherwise a subclass has chosen the metric.
         if is_personal or (type(self).target_metric is None and is_validated):
-            first = next(iter(self._metrics), "loss")
-            # Targets and searches warn if the direction is only assumed.
-            side = "above" if assume_direction(first, stated, warn=None) == "larger" else "below"
-            self.target_metric = self._derived_target = (self._monitored(first), side)
+            self.target_metric = self._derived_target = _first_target(self)
 
     def _monitored(self, metric: str) -> str:
         """The column with a metric on the validation examples that ``monitor`` names."""
         return f"personal_val_{metric}" if self.monitor == "personal" else f"val_{metric}"
 
     def _stated_directions(self) -> dict[str, str]:
-        """The setting ``better`` by metric. A subclass that evaluates models itself may have any metrics."""
-        has_other_metrics = self.redefines(Supervised, "evaluate") and not isinstance(self.better, str)
-        return check_better(self.better, None if has_other_metrics else [*self._metrics, "loss"])
+        """The setting ``better`` by column. The direction of a metric also holds for the entries of its mapping."""
+        entries, names = self._fedsim_entries or {}, [*_columns(self, self._metrics), *self._metrics, "loss"]
+        is_untried = self._fedsim_entries is None and not all(each.is_named for each in self._metrics.values())
+        # A subclass that evaluates models itself may have any metrics, and the data of a node may lack an entry.
+        may_have_others = is_untried or self.redefines(Supervised, "evaluate") or self._server_encoding is not None
+        stated = check_better(self.better, None if may_have_others and not isinstance(self.better, str) else names)
+        return {column: each for name, each in stated.items() for column in entries.get(name, ())} | stated
 
     @property
     @override
@@ -396,7 +401,7 @@ class Supervised(LabelledProblem):
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        added = dict.fromkeys(("_assistance", "_cost", "_module_gradients", "_label_fit"))
+        added = dict.fromkeys(("_assistance", "_cost", "_module_gradients", "_label_fit", "_fedsim_entries"))
         if (gradients := vars(self).get("_module_gradients")) is None:
             return added
         is_manual = gradients.manual is not None and gradients.trace is None
@@ -456,7 +461,7 @@ class Supervised(LabelledProblem):
         outputs = output_count(self, data)
         interface = interface_of(self, as_read, outputs, evaluator.at_once, held_out.is_personal(self))
         self._interface = replace(interface, absent_clients=self._absent_clients)
-        evaluator.try_metrics(self._metrics)
+        _take_entries(self, evaluator.try_metrics(self._metrics))
         self._find_backbone()
         has_labels = data.classes is not None and data.has_targets
         if warning := has_labels and cancelling_weights(self, self._loss.function):
@@ -807,7 +812,7 @@ class Supervised(LabelledProblem):
     # ---- measures and modules --------------------------------------------------------------------
 
     def measures(self) -> dict[str, Measure]:
-        """The loss and the metrics, by the names of their columns."""
+        """The loss and the metrics, by their names. These are also their columns, unless they return mappings."""
         is_added = self._label_fit.adds_entity_f1 and self._has_default_metrics
         return {"loss": self._loss, **self._metrics, **({ENTITY_F1: entity_measure()} if is_added else {})}
 
@@ -850,14 +855,14 @@ class Supervised(LabelledProblem):
         rows_of = partial(held_out.evaluated_rows, self, part=part)
         # Without personal models, evaluate() computes the added metrics.
         added = self._model_metrics if held_out.is_personal(self) and part == "test" else {}
-        columns = {name: np.full(len(clients), np.nan) for name in (*evaluator.measures, *added)}
+        columns = {name: np.full(len(clients), np.nan) for name in (*evaluator.columns, *added)}
         with_examples = np.flatnonzero(sizes)
         with evaluator.evaluating(x) as forwards:
             for start in range(0, len(with_examples), CLIENTS_AT_ONCE):
                 positions = with_examples[start : start + CLIENTS_AT_ONCE]
                 measured = evaluator.measure(forwards, plain, rows_of(clients[positions]), sizes[positions].tolist())
                 for name, values in measured.items():
-                    columns[name][positions] = values
+                    columns.setdefault(name, np.full(len(clients), np.nan))[positions] = values
             for name, metric in added.items():
                 for position in with_examples:
                     examples = stored.read(rows_of(clients[[position]]))
@@ -1047,6 +1052,36 @@ def gradients_of(problem: Supervised) -> Gradients:
     return problem._module_gradients
 
 
+def metric_columns(problem: Supervised) -> list[str]:
+    """Return the columns of the loss and the metrics of a prepared problem."""
+    return _columns(problem, problem.measures())
+
+
+def _columns(problem: Supervised, metrics: Iterable[str]) -> list[str]:
+    entries = problem._fedsim_entries or {}
+    return [column for name in metrics for column in entries.get(name, [name])]
+
+
+def _first_target(problem: Supervised) -> tuple[str, str]:
+    """Return the ``target_metric`` for the first column. Targets and searches warn if its direction is only assumed."""
+    first = next(iter(_columns(problem, problem._metrics)), "loss")
+    is_larger = assume_direction(first, problem._stated_directions(), warn=None) == "larger"
+    return problem._monitored(first), "above" if is_larger else "below"
+
+
+def _take_entries(problem: Supervised, entries: Mapping[str, list[str]]) -> None:
+    """Set the columns of the metrics that return mappings, and let ``target_metric`` follow the first one."""
+    problem._fedsim_entries = entries
+    try:
+        problem._stated_directions()
+    except ConfigError as error:
+        raise ConfigError(f"problem.{error}") from None
+    if entries and (derived := problem._derived_target):
+        problem._derived_target = _first_target(problem)
+        if problem.target_metric == derived:
+            problem.target_metric = problem._derived_target
+
+
 def evaluator_of(problem: Supervised) -> Evaluator:
     """Return the evaluator of a prepared problem, for its present attributes and :meth:`~Supervised.measures`."""
     return Evaluator(
@@ -1055,6 +1090,7 @@ def evaluator_of(problem: Supervised) -> Evaluator:
         example_set(problem.test_x, problem.test_y),
         example_set(problem.val_x, problem.val_y),
         problem.measures(),
+        metric_columns(problem),
         problem._label_fit,
         problem.to_predictions,
         min(EVALUATED_AT_ONCE, problem._limit.examples),

@@ -487,7 +487,9 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
             view_metrics = _own_architecture_metrics(sim, view, vectors)
         else:
             rows = list(_metrics_of_rows(problem, vectors))
-            view_metrics = column_summary({name: np.array([row[name] for row in rows]) for name in rows[0]}, problem)
+            names = dict.fromkeys(name for row in rows for name in row)  # the mappings of a metric may differ
+            columns = {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
+            view_metrics = column_summary(columns, problem)
         if view != "global":
             view_metrics = {f"{view}_{name}": value for name, value in view_metrics.items()}
         if vectors.ndim == 2:

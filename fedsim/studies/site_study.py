@@ -61,7 +61,9 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
             "sites as data.client"
         )
     own: dict[str, Any] = {"clients": count, "cohort": settings.get("clients", count)}
-    metric = next((name for name in problem.measures() if name != "loss"), "loss")
+    metric: str | None = next((name for name in problem.measures() if name != "loss"), "loss")
+    if metric != "loss" and not problem.measures()[metric].is_named:
+        metric = None  # a user's function may return a mapping, whose first column is the main metric of the runs
     if data.targets == "classes" and data.classes == 2 and "problem.metrics" not in given:
         metric, own["problem.metrics"] = "auc", ["auc", "accuracy"]
     if data.targets == "numbers":

@@ -30,7 +30,7 @@ from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.repeats import is_new, keep_for_run, run_warnings, shown_texts
 from fedsim.core.snapshot import Snapshot, adopt_snapshot, current_snapshot
 from fedsim.legacy.old_runs.sweeps import Readings
-from fedsim.problems import LabelledProblem
+from fedsim.problems import LabelledProblem, Problem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.limits import has_final_state
 from fedsim.runs.loading import MARKER
@@ -320,6 +320,8 @@ class MemberRunner:
                 assembly.problem.check_data_quietly()
             action = next_action(assembly, path, self.allow_changes)
             if action is Action.SKIP:
+                if is_search:
+                    assembly.prepare()  # for the objective
                 break
             if action is Action.WAIT:
                 if not self.wait:
@@ -367,13 +369,18 @@ class Objective(NamedTuple):
     target: float | None
 
     @classmethod
-    def of(cls, assembly: Assembly) -> Objective:
+    def of(cls, assembly: Assembly, prepared: Problem | None = None) -> Objective:
         """Return the objective of a run.
+
+        Args:
+            assembly: the parts of the run.
+            prepared: a prepared problem with its settings, if its own is not. A metric that returns a mapping gets its
+                columns in the preparation.
 
         Raises:
             ConfigError: if the problem has no validation metric, or the model is never evaluated.
         """
-        metric, target = assembly.problem.target_metric, assembly.stop.target
+        metric, target = (prepared or assembly.problem).target_metric, assembly.stop.target
         if metric is None or not assembly.eval_every:
             why = "this problem has no validation metric" if metric is None else "eval_every=0 makes no evaluations"
             raise ConfigError(f"hydra/sweeper: cannot compare the runs of a search, {why}")

@@ -98,8 +98,9 @@ def check_members(
                     name = prefixed(method_prefix(folder, name, choices), name)
             checks.action_for(assembly, folder / name if folder and name else None, runner, doubts.append)
         if is_search:
-            earlier, objective = objective, Objective.of(assembly)
-            assume_direction(objective.column, assembly.problem.metric_directions, warn_once)
+            problem = checks.problem_of(assembly)
+            earlier, objective = objective, Objective.of(assembly, problem)
+            assume_direction(objective.column, problem.metric_directions, warn_once)
             if earlier not in (None, objective):
                 raise ConfigError(
                     f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "

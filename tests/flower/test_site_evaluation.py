@@ -53,6 +53,21 @@ def test_sites_measure_their_test_parts_and_one_without_has_no_number(tmp_path, 
 
 
 @pytest.mark.repeats
+def test_sites_measure_the_entries_of_a_mapping_and_the_chosen_positive_class(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code = "def rates(outputs, y):\n    return {'acc': (outputs.argmax(1) == y).double(), 'rows': len(y)}\n"
+    (tmp_path / "site_rates.py").write_text(code)
+    first, metrics = min(site_table(0).label), "problem.metrics=[{_target_: site_rates.rates}, recall]"
+    grid = sites_grid(tmp_path, "rounds=1", "client_eval_every=1", metrics, f"problem.positive={first}")
+    tests = with_test_parts(grid)
+    run = deployed(grid)
+    np.testing.assert_allclose(run.clients.acc, accuracies(run, tests))
+    assert run.metrics.client_rows.iloc[-1] == 21
+    recalls = [(run.predict(rows).prediction == first)[rows.label == first].mean() for rows in tests.values()]
+    np.testing.assert_allclose(run.clients.recall, recalls)
+
+
+@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [(), ("client_eval_every=1",), ("problem.client_test=0.2", "data.time=u")])
 def test_without_held_out_examples_there_is_no_number(tmp_path, settings):

@@ -40,14 +40,33 @@ def test_metrics_equal_scikit_learn_with_ties_and_absent_classes(outputs: int, p
     scores = (logits if outputs > 1 else torch.cat([0 * logits, logits], 1)).softmax(1).numpy()
     predicted, classes = scores.argmax(1), range(scores.shape[1])
     judged = [1] if outputs <= 2 else classes
+    occurring = [each for each in judged if each in y]
     expected = {
         "balanced_accuracy": sk.balanced_accuracy_score(y, predicted),
         "sensitivity": sk.recall_score(y, predicted, labels=judged, average="macro", zero_division=np.nan),
+        "recall": sk.recall_score(y, predicted, labels=occurring, average="macro"),
+        "precision": sk.precision_score(y, predicted, labels=occurring, average="macro", zero_division=0),
         "specificity": np.mean([sk.recall_score(y != each, predicted != each) for each in judged]),
         "average_precision": np.mean([sk.average_precision_score(y == k, scores[:, k]) for k in judged if k in y]),
         "brier_score": sk.brier_score_loss(y, scores, labels=classes),
     }
     assert {name: METRICS[name](logits, torch.tensor(y)) for name in expected} == pytest.approx(expected)
+
+
+def test_precision_counts_a_class_that_is_never_predicted_as_zero() -> None:
+    precision, always_first = METRICS["precision"], torch.eye(3)[[0, 0, 0, 0]]
+    assert precision(always_first, torch.tensor([0, 0, 0, 1])) == (3 / 4 + 0) / 2  # class 2 does not occur
+    assert precision(always_first[:, :2], torch.tensor([0, 0, 0, 1])) == 0
+    assert np.isnan(precision(-always_first[:, :2], torch.tensor([0, 0, 0, 0])))  # as the recall
+
+
+def test_precision_of_labels_and_of_positions_equals_scikit_learn() -> None:
+    logits, true = torch.randn(30, 5, 3, generator=torch.Generator().manual_seed(0)), IS_RARE[:150].reshape(50, 3)
+    expected = sk.precision_score(true, logits.reshape(-1, 3)[:50] > 0, average="macro")
+    assert METRICS["precision"](logits.reshape(-1, 3)[:50], torch.tensor(true)) == pytest.approx(expected)
+    tags = (torch.arange(150).reshape(30, 5) % 3).masked_fill(torch.tensor(true).reshape(30, 5), -100)
+    expected = sk.precision_score(tags[tags >= 0], logits.argmax(2)[tags >= 0], average="macro")
+    assert METRICS["precision"](logits, tags) == pytest.approx(expected)
 
 
 @pytest.mark.sample(1)
@@ -63,10 +82,14 @@ def test_metrics_equal_scikit_learn_with_ties_and_absent_classes(outputs: int, p
     ],
 )
 def test_the_positive_class(labels, given, positive) -> None:
-    run = run_of(problem_of(labels, metrics=["sensitivity", "average_precision"], positive=given), rounds=1)
+    metrics = ["sensitivity", "average_precision", "recall", "precision"]
+    run = run_of(problem_of(labels, metrics=metrics, positive=given), rounds=1)
     table, true = run.predict(X), np.array(labels)[IS_RARE.astype(int)] == positive
     found = run.summary["metrics"]
     assert found["sensitivity"] == pytest.approx(sk.recall_score(true, table["prediction"] == positive))
+    assert found["recall"] == found["sensitivity"]
+    precision = sk.precision_score(true, table["prediction"] == positive, zero_division=0)
+    assert found["precision"] == pytest.approx(precision)
     assert found["average_precision"] == pytest.approx(
         sk.average_precision_score(true, table[f"probability_{positive}"])
     )

@@ -25,7 +25,7 @@ from fedsim.flower.server.failures import FIRST_FAILURES
 from fedsim.flower.server.pulls import Pulls
 from fedsim.flower.server.remote_tasks import RemoteRun
 from fedsim.flower.server.site_best import SiteBest
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, metric_columns
 from fedsim.runs.site_records import NO_SITE_EVALUATES, named_clients
 from fedsim.simulation.evaluation import Evaluation, Moment
 from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary, personal_summary
@@ -185,7 +185,7 @@ class SiteEvaluation(Evaluation):
             raise MessageError(one_line(str(reply.error.reason).strip().rpartition("\n")[2][:300]))
         sim, records = self.sim, self.sim.pool.checked_content(node, reply).config_records
         problem, sent, sizes = sim.problem, dict(records.get("metrics", {})), dict(records.get(HELD_OUT, {}))
-        known = list(problem.measures()) if isinstance(problem, Supervised) else []
+        known = metric_columns(problem) if isinstance(problem, Supervised) else []
         if problem.client_parts and (not known or problem.redefines(Supervised, "evaluate_clients")):
             known = list(problem.evaluate_clients(sim.current, np.array([0]), problem.client_parts[0]))
         names = (own + part + name for own in ("", "own_") for part in PREFIXES.values() for name in known)

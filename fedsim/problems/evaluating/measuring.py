@@ -33,7 +33,7 @@ from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients, input_gradient
 from fedsim.problems.gradients.layers import begins_with_weights
 from fedsim.problems.scoring.label_fit import LabelFit, evaluated_metric
-from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches, measure_groups
+from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches, tried_columns
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
@@ -76,7 +76,8 @@ class Evaluator:
         gradients: has the module, which all evaluations share with training.
         sharing: completes the part of a model that clients send; None if they send all.
         test, validation: the examples of :meth:`evaluate`. The second set may be empty.
-        given_measures: the loss and the metrics, by the names of their columns.
+        given_measures: the loss and the metrics, by their names.
+        columns: the names of the results that every evaluation has. A metric's mapping may bring further ones.
         label_fit: the positive class and the unit of the metrics.
         predictions: what the module's outputs stand for.
         at_once: the largest number of examples in a batch.
@@ -90,6 +91,7 @@ class Evaluator:
     test: ExampleSet
     validation: ExampleSet
     given_measures: Mapping[str, Measure]
+    columns: Sequence[str]
     label_fit: LabelFit
     predictions: Predictions
     at_once: int
@@ -188,14 +190,16 @@ class Evaluator:
             metrics = {
                 prefix + name: float(value)
                 for prefix, examples in self._sets().items()
-                for name, (value,) in finished(
-                    self.measures, [each[prefix] for each in shares], [len(examples)]
-                ).items()
+                for name, (value,) in self.results([each[prefix] for each in shares], [len(examples)]).items()
             }
             if model_metrics:  # these take all examples at once
                 whole = self.test.whole()
                 metrics |= {name: self.of_model(each, *whole) for name, each in model_metrics.items()}
         return metrics
+
+    def results(self, parts: Sequence[Measured], sizes: list[int]) -> dict[str, NDArray[np.float64]]:
+        """Return the columns ``[groups]`` for consecutive parts of the batches of groups with these sizes."""
+        return {name: np.full(len(sizes), np.nan) for name in self.columns} | finished(self.measures, parts, sizes)
 
     def _sets(self) -> dict[str, ExampleSet]:
         """The examples of :meth:`evaluate`, by the prefix of their metrics."""
@@ -235,7 +239,7 @@ class Evaluator:
             batches = chain.from_iterable(examples.batches_of(part, batching) for part in parts)
             return measure_batches(self.measures, forwards(batches), sizes)
 
-        return finished(self.measures, [within_memory(measured, self.batching)], sizes)
+        return self.results([within_memory(measured, self.batching)], sizes)
 
     def of_model(self, metric: Callable[..., float], inputs: Any, targets: Tensor) -> float:
         """Compute a :data:`~fedsim.problems.base.ModelMetric`, which calls the model, in :meth:`evaluating`."""
@@ -264,20 +268,27 @@ class Evaluator:
         with self._loaded(x):
             return torch.cat(within_memory(losses, batching)).to(x.device)
 
-    def try_metrics(self, metrics: Mapping[str, Measure]) -> None:
+    def try_metrics(self, metrics: Mapping[str, Measure]) -> dict[str, list[str]]:
         """Compute the user's among some metrics for test examples from all parts of the set.
 
+        Returns:
+            The columns of each metric that returns a mapping.
+
         Raises:
-            ConfigError: if one of them fails.
+            ConfigError: if one of them fails, or its result cannot be recorded.
         """
         flat = self.gradients.flat
         metrics = {name: each for name, each in metrics.items() if not each.is_named}
         if not metrics:
-            return
+            return {}
         rows = torch.linspace(0, len(self.test) - 1, min(len(self.test), self.at_once)).long()
+        columns = {name: [name] for name in (*self.given_measures, *metrics)}
         try:
             with evaluation_mode(flat.module):
-                batches = self.test.subset(rows).batches(self.batching)
-                measure_groups(flat.module, metrics, batches, [len(rows)], flat.call)
+                forwards = starmap(partial(flat.call, flat.module), self.test.subset(rows).batches(self.batching))
+                for name, (pieces,) in measure_batches(metrics, forwards, [len(rows)]).pieces.items():
+                    taken = {column for other, own in columns.items() if other != name for column in (other, *own)}
+                    columns[name] = tried_columns(name, metrics[name], pieces, taken)
         except SimulationError as error:
             raise ConfigError(str(error)) from error
+        return {name: own for name, own in columns.items() if own != [name]}

@@ -66,8 +66,12 @@ class LabelFit:
         """Fit the classes for a supervised problem. A node with its own data takes what the server has fitted."""
         counts = np.bincount(data.train_y.numpy(), minlength=data.outputs)
         is_used = any(each.function in OF_POSITIVE_CLASS for each in problem.measures().values())
-        names = [str(each) for each in data.label_names or range(data.outputs)]
-        positive = None if of_server else _positive(problem.positive, names, counts.tolist(), is_used)
+        names = [str(each) for each in data.label_names or (of_server and of_server.label_names) or range(data.outputs)]
+        positive = None
+        if of_server is None:
+            positive = _positive(problem.positive, names, counts.tolist(), is_used)
+        elif is_used:  # the rarer class at this node need not be that of the server
+            positive = _positive(problem.positive, names, None, is_used)
         return cls(positive, _balanced(counts, of_server) if isinstance(problem.class_weights, str) else None)
 
     @classmethod
@@ -175,7 +179,7 @@ def _tags(data: Dataset) -> list[int]:
     return [tag for each in examples.items(examples.rows) for tag in each["tags"] if tag != IGNORED]
 
 
-def _positive(given: Any, names: list[str], counts: list[int], is_used: bool) -> int | None:
+def _positive(given: Any, names: list[str], counts: list[int] | None, is_used: bool) -> int | None:
     words = [each.strip().lower() for each in names]
     if given is not None:
         # YAML reads yes and no as booleans.
@@ -195,6 +199,9 @@ def _positive(given: Any, names: list[str], counts: list[int], is_used: bool) ->
     ]
     if scores[0] != scores[1]:
         return int(np.argmax(scores))
+    if counts is None:
+        warn_once(f"problem.metrics: at this node, the class {names[1]} counts as positive; set problem.positive")
+        return None
     rarer = int(counts[1] <= counts[0])
     if is_used:
         warn_once(f"problem.metrics: the rarer class, {names[rarer]}, counts as positive; or set problem.positive")

@@ -15,8 +15,8 @@ and examples are weighted by the number of these, so that means are means over a
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias
@@ -32,13 +32,15 @@ from fedsim.core.device_copies import mirrored, readable
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.data.labels import IGNORED
+from fedsim.problems.scoring.metric_values import has_length, number_of, values_by_column
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.torch_modules.calls import PLAIN, Forward, ModuleCall
 from fedsim.problems.torch_modules.heap import release_after
 
 MeasureFunction: TypeAlias = Callable[[Tensor, Tensor], Any]
 """A function that computes a loss or metric. It takes outputs and targets of ``n`` examples, and returns one number, or
-one number for each example, ``[n]``, of which the mean is used."""
+one number for each example, ``[n]``, of which the mean is used. A metric may also return a mapping from names of
+columns to such values."""
 
 HALF_PRECISION = (torch.bfloat16, torch.float16)
 
@@ -197,6 +199,8 @@ def measure_groups(
 ) -> dict[str, NDArray[np.float64]]:
     """Compute losses and metrics for groups of examples, such as the examples of each client, ``[groups]`` each.
 
+    The entries of a metric that returns a mapping take its place. They are NaN for the groups that lack them.
+
     Args:
         module: the model, from examples to outputs, in evaluation mode.
         measures: the losses and metrics, by the names of their columns.
@@ -263,9 +267,38 @@ def finished(
             results[name] = _group_means(values.numpy(), weights, group_of_example)
         else:
             last = each if each.finish is None else Measure(each.name, each.finish)
-            groups = ([piece for part in parts for piece in part.pieces[name][group]] for group in range(len(sizes)))
-            results[name] = np.array([_measure_group(name, last, *joined(group)) for group in groups])
+            taken = {*measures, *results} - {name}
+            for group in range(len(sizes)):
+                outputs, targets = joined([piece for part in parts for piece in part.pieces[name][group]])
+                for column, number in _measure_group(name, last, outputs, targets, taken).items():
+                    if column not in results:
+                        results[column] = np.full(len(sizes), np.nan)
+                    results[column][group] = number
     return results
+
+
+def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collection[str]) -> list[str]:
+    """Try a user's metric on the pieces of one group, and return its columns.
+
+    Raises:
+        SimulationError: if it fails, returns a tuple or a matrix, or has one of the columns that are ``taken``.
+    """
+    outputs, targets = joined(pieces)
+    count = len(targets)
+    with _naming_errors(name, metric, count):
+        values = values_by_column(name, metric.precisely(outputs, targets), taken)
+        if not values:
+            raise ConfigError("returns an empty mapping; give it an entry for each column")
+        of_examples = {column for column, value in values.items() if has_length(value, count)}
+        if of_examples:
+            # There may be as many classes as examples. A repeated example adds no class, so only their axis grows.
+            repeated = joined([*pieces, [each[:1] for each in pieces[0]]])
+            with suppress(Exception):  # a metric that takes only these examples, such as one with a weight for each
+                again = values_by_column(name, metric.precisely(*repeated))
+                of_examples = {column for column in of_examples if has_length(again[column], count + 1)}
+        for column, value in values.items():
+            number_of(column, value, column in of_examples)
+    return list(values)
 
 
 def _pieces(outputs: Tensor, targets: Tensor, lengths: list[int], summary: Measure | None) -> list[Any]:
@@ -299,15 +332,14 @@ def joined(pieces: list[Any]) -> list[Tensor]:
     return whole
 
 
-def _measure_group(column: str, measure: Measure, outputs: Tensor, targets: Tensor) -> float:
-    """Compute a loss or metric for all examples of a group."""
-    with _naming_errors(column, measure, len(targets)):
-        value = measure.precisely(outputs, targets)
-        if value is None:  # numpy would convert it to NaN
-            raise TypeError("it returns None, must return a number")
-        if isinstance(value, Tensor):
-            value = value.double()  # NumPy has no bfloat16
-        return float(np.mean(np.asarray(value, dtype=np.float64)))
+def _measure_group(
+    name: str, measure: Measure, outputs: Tensor, targets: Tensor, taken: Collection[str]
+) -> dict[str, float]:
+    """Compute a loss or metric for all examples of a group, by column."""
+    with _naming_errors(name, measure, len(targets)):
+        values = values_by_column(name, measure.precisely(outputs, targets), taken)
+        # Equal lengths may be a coincidence, but then `tried_columns` has already warned, or rejected the metric.
+        return {column: number_of(column, each, has_length(each, len(targets))) for column, each in values.items()}
 
 
 @contextmanager
@@ -319,5 +351,7 @@ def _naming_errors(column: str, measure: Measure, examples: int) -> Iterator[Non
         if is_gpu_failure(error):
             raise
         key = "problem.loss" if column == "loss" else "problem.metrics"
+        if isinstance(error, ConfigError):
+            raise SimulationError(f"{key}={measure.name}: {error}") from error
         text = f"{type(error).__name__}: {error_text(error)}"
         raise SimulationError(f"{key}={measure.name}: fails for {examples} examples: {text}") from error

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.log import METRIC_COLUMNS
 from fedsim.problems.scoring.entities import ENTITY_F1, entity_measure
 from fedsim.problems.scoring.losses import CrossEntropy, binary
 from fedsim.problems.scoring.measures import (
@@ -26,6 +25,7 @@ from fedsim.problems.scoring.measures import (
     measure_by_name,
     measure_name,
 )
+from fedsim.problems.scoring.metric_values import is_reserved
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.scoring.predictors import Choices, NumberPredictor, OutputForm, Predictor, choices_of
 from fedsim.problems.scoring.survival import c_index
@@ -115,6 +115,12 @@ def _recall(_: Any, predicted: NDArray[np.bool_], true: NDArray[np.bool_]) -> fl
     return float(predicted[true].mean()) if true.any() else np.nan
 
 
+def _precision(_: Any, predicted: NDArray[np.bool_], true: NDArray[np.bool_]) -> float:
+    if not true.any():
+        return np.nan
+    return float(true[predicted].mean()) if predicted.any() else 0.0
+
+
 def _average_precision(scores: NDArray[Any], _: Any, true: NDArray[np.bool_]) -> float:
     if not true.any() or np.isnan(scores).any():
         return np.nan
@@ -135,6 +141,15 @@ def sensitivity(outputs: Tensor, targets: Tensor, positive: int | None = None, k
     mean over those for which it is defined. Same as scikit-learn's ``recall_score(zero_division=nan)``.
     """
     return _over_classes(_recall, outputs, targets, positive, kind)
+
+
+def precision(outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
+    """The share of positive predictions that are right, for the same classes as :func:`sensitivity`.
+
+    A class that is never predicted counts 0. Same as scikit-learn's ``precision_score(zero_division=0)``, with the
+    classes that occur as ``labels``.
+    """
+    return _over_classes(_precision, outputs, targets, positive, kind)
 
 
 def specificity(outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
@@ -161,7 +176,7 @@ def brier_score(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -
     return float(choices_of(kind, targets).brier((probabilities - true.double()).square()))
 
 
-OF_POSITIVE_CLASS = (sensitivity, specificity, average_precision)
+OF_POSITIVE_CLASS = (sensitivity, specificity, precision, average_precision)
 """The metrics that depend on which class is positive."""
 
 
@@ -205,8 +220,9 @@ METRICS = {
     "balanced_accuracy": Measure("balanced_accuracy", balanced_accuracy, ("classes", "sequence"), by_example=False),
     **{
         each.__name__: Measure(each.__name__, each, ("classes", "sequence", "multilabel"), by_example=False)
-        for each in (sensitivity, specificity, average_precision, brier_score)
+        for each in (sensitivity, specificity, precision, average_precision, brier_score)
     },
+    "recall": Measure("recall", sensitivity, ("classes", "sequence", "multilabel"), by_example=False),
     ENTITY_F1: entity_measure(),
     "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), False, _losses_and_counts, _perplexity_of),
     "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
@@ -251,7 +267,7 @@ def metrics_of(metrics: Any, known: Mapping[str, Measure] = METRICS) -> dict[str
         )
         if not isinstance(column, str) or not re.fullmatch(r"[A-Za-z]\w*", column):
             raise ConfigError(f"metrics={column}: must be a name of letters, digits and _; give {{NAME: function}}")
-        if column in ("loss", *METRIC_COLUMNS) or column.startswith(("val_", "client_", "own_")):
+        if is_reserved(column):
             raise ConfigError(f"metrics={column}: is the name of another column; give {{NAME: function}}")
         if column in measures:
             raise ConfigError(f"metrics={column}: is given twice")

@@ -16,7 +16,7 @@ from fedsim.problems.architectures import architectures_of, with_architecture
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.row_groups import class_predictions, constant_answer, jackknife, jackknife_parts, measure_rows
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
-from fedsim.problems.supervised import Supervised, evaluator_of
+from fedsim.problems.supervised import Supervised, evaluator_of, metric_columns
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.personal_measure import clients_and_models, has_private_parameters, own_models
 from fedsim.strategy import Reference
@@ -83,7 +83,7 @@ def site_table(sim: Simulation) -> pa.Table | None:
     order = np.argsort(sites.of_test, kind="stable")
     _, *rows = np.split(order, np.searchsorted(sites.of_test[order], np.arange(count)))
     sizes = np.array(list(map(len, rows)))
-    metrics = {name: np.full(count, np.nan) for name in problem.measures()}
+    metrics = {name: np.full(count, np.nan) for name in metric_columns(problem)}
     partial: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
     groups, is_detailed = problem.tested.groups, sim.clients <= JACKKNIFE_SITES or problem.tested.fold is not None
     detailed = (sizes > 0) & (client >= 0) & is_detailed
@@ -93,13 +93,13 @@ def site_table(sim: Simulation) -> pa.Table | None:
             tested, evaluator = users[sizes[users] > 0], evaluator_of(own)
             if len(tested):
                 for name, values in measure_rows(evaluator, model, [rows[each] for each in tested]).items():
-                    metrics[name][tested] = values
+                    metrics.setdefault(name, np.full(count, np.nan))[tested] = values
             for site in users[detailed[users]]:
                 parts = jackknife_parts(
                     rows[site], rows[site] if groups is None else groups[rows[site]], JACKKNIFE_PARTS
                 )
                 for name, without in jackknife(evaluator, model, parts).items():
-                    partial[name][site] = without
+                    partial.setdefault(name, [[] for _ in rows])[site] = without
     numbers: dict[str, Any] = {"client": client, "samples": samples, "test_samples": sizes}
     if groups is not None:
         numbers["test_groups"] = np.array([len(np.unique(groups[each])) for each in rows])
