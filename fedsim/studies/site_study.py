@@ -61,9 +61,7 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
             "sites as data.client"
         )
     own: dict[str, Any] = {"clients": count, "cohort": settings.get("clients", count)}
-    metric: str | None = next((name for name in problem.measures() if name != "loss"), "loss")
-    if metric != "loss" and not problem.measures()[metric].is_named:
-        metric = None  # a user's function may return a mapping, whose first column is the main metric of the runs
+    metric = _first_metric(problem)
     if data.targets == "classes" and data.classes == 2 and "problem.metrics" not in given:
         metric, own["problem.metrics"] = "auc", ["auc", "accuracy"]
     if data.targets == "numbers":
@@ -80,6 +78,14 @@ def _loaded(settings: Mapping[str, Any], composer: Composer) -> tuple[Supervised
     if not isinstance(problem, Supervised):
         raise ConfigError(f"problem={settings.get('problem')}: the study sites needs classification or regression")
     return problem, load_and_hash(problem.data, problem.targets)[0]
+
+
+def _first_metric(problem: Supervised) -> str | None:
+    """Return the first metric; None for the runs' main metric, because a user's function may return a mapping."""
+    for name, measure in problem.measures().items():
+        if name != "loss":
+            return name if measure.is_named else None
+    return "loss"
 
 
 def _stable_rate(data: Dataset) -> float:
