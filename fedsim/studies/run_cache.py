@@ -120,12 +120,14 @@ def _successors(path: Any, present: Iterable[Any]) -> list[Any]:
 
 def _sample_of(plan: Plan) -> Iterable[PlannedRun]:
     """Yield runs that together have all inputs of a study. A path may depend on the seed."""
-    seeds = [*plan.study.seeds, *plan.study.tuning_seeds]
     for method in plan.methods:
+        points, seeds = plan.points(method), list(plan.study.seeds)
+        if len(points) > 1:
+            seeds += plan.study.tuning_seeds
         for fold in plan.folds[method.name]:
-            for point in method.points:
-                yield from plan.runs(method, point, plan.study.seeds[:1], fold)
-            yield from plan.runs(method, method.points[0], seeds if len(method.points) > 1 else plan.study.seeds, fold)
+            yield from plan.runs(method, points[0], seeds, fold)
+            for point in points[1:]:
+                yield from plan.runs(method, point, seeds[:1], fold)
 
 
 class RunCache:

@@ -127,6 +127,17 @@ def test_only_a_class_of_a_changed_file_gets_a_warning(capsys):
     assert "from kept_method import Ours" in warning(first)
 
 
+def test_the_files_that_a_given_function_imports_are_kept_from_the_start():
+    def loss(outputs, targets):
+        from kept_parts import late
+
+        return late.factor() * outputs
+
+    with one_version(), with_classes({"problem.loss": loss}):
+        Path("kept_parts/late.py").write_text("factor = None\n")
+        assert loss(3, None) == 3
+
+
 def test_a_run_in_the_program_records_the_version_that_it_has_imported(caplog):
     def code():
         return fedsim.simulate(module.Ours(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1)).manifest["own_code"]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import dis
 import functools
 import hashlib
 import io
@@ -33,7 +34,7 @@ _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_a
 
 
 class Definition(NamedTuple):
-    """The version of a given class or function, and the names of the user's modules that it uses."""
+    """The version of a given class or function, and the names of the modules that it may use."""
 
     version: CodeVersion
     modules: Sequence[str]
@@ -196,6 +197,7 @@ class _Digest:
             used = [(name, value.__globals__[name]) for name in names]
             return value.__code__, value.__defaults__, value.__kwdefaults__, *cells, *used
         if isinstance(value, CodeType):
+            self._modules.update(_imported_in(value))
             return value.co_code, value.co_consts, value.co_names, value.co_varnames, value.co_exceptiontable
         if isinstance(value, (staticmethod, classmethod, MethodType)):
             return value.__func__, getattr(value, "__self__", None)
@@ -208,6 +210,16 @@ class _Digest:
         if isinstance(value, (list, set)):
             return (frozenset(value) if isinstance(value, set) else tuple(value),)
         return _data_of(value)
+
+
+def _imported_in(code: CodeType) -> Iterator[str]:
+    """Yield what the import statements of a function name. A notebook's function has no source to read them from."""
+    module = ""
+    for each in dis.get_instructions(code):
+        if each.opname == "IMPORT_NAME" and each.argval:
+            yield (module := each.argval)
+        elif each.opname == "IMPORT_FROM" and module:
+            yield f"{module}.{each.argval}"
 
 
 def _data_of(value: Any) -> tuple[Any, ...]:
