@@ -100,7 +100,6 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     limits = {key: value for key in LIMITS if (value := changes.pop(key, None)) is not None}
     methods = _methods(content.get("methods"))
     seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
-    metric, better = content.get("metric"), content.get("better")
     scenarios = {
         label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=not has_new_target)
         for label, each in _mapping("scenarios", content.get("scenarios")).items()
@@ -123,8 +122,8 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
         has_default_tuning="by" not in tuning and tuning.get("metric") is None,
         targets=_targets(content.get("target")),
-        metric=None if metric is None else str(metric),
-        better=None if better is None else check_choice("better", better, DIRECTIONS),
+        metric=None if content.get("metric") is None else str(content["metric"]),
+        better=None if (better := content.get("better")) is None else check_choice("better", better, DIRECTIONS),
         baseline=next((each.label for each in methods if not each.epochs), None),
         figure=_figure(content.get("figure"), vary, keeps_vary),
         scenarios=scenarios,
