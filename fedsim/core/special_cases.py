@@ -18,6 +18,9 @@ RATE_AFTER_DRAW = "rate_after_draw"
 AWAITED_GOSSIP = "awaited_gossip"
 """An event has occurred while peers waited for a gossip step that ``Peers.mixing`` does not show."""
 
+MISREAD_GRAPH = "misread_graph"
+"""An earlier release has begun the run with other edges than its file with ``%`` comments has."""
+
 GPU_ROUNDING = "gpu_rounding"
 """A GPU has run fused backward passes in stacks, large pieces of DP-SGD, the strict mode or the server's passes."""
 

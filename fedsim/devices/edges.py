@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import hashlib
 import re
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,8 @@ QUOTED, SEPARATOR = '"[^"]*"', re.compile("[\t;,]")
 CELL_ERROR = r"(N/A|REF!|VALUE!|DIV/0!|NUM!|NAME\?)"
 """What follows the ``#`` of an error in a spreadsheet. As a comment, it would hide an edge."""
 
+PERCENT_LINE = re.compile(r"(?m)^[ \t]*%")
+
 NUMBER = re.compile(r' ?\d+ *($|[\t;,"#])')
 """The rest of a cell after the ``#`` of a name such as ``Clinic #2``."""
 
@@ -50,12 +53,13 @@ NUMBER = re.compile(r' ?\d+ *($|[\t;,"#])')
 class EdgeFile(Topology):
     """The graph in a file: a list of edges or of neighbours, an adjacency or mixing matrix, GML, GraphML or JSON.
 
-    Nodes become clients as in :class:`~fedsim.devices.graphs.Graph`.
+    Files of KONECT and Matrix Market are told by their first comment. Nodes become clients as in
+    :class:`~fedsim.devices.graphs.Graph`.
 
     A list of edges has a line with two numbers or names for each edge, separated by a comma, semicolon, tab or
     space. They are in the columns that a header calls ``source`` and ``target``, or ``from`` and ``to``, and otherwise
     in the first two besides row numbers. Comments begin with ``#``, except in quotes and
-    in a cell such as ``Clinic #2``.
+    in a cell such as ``Clinic #2``. A line that begins with ``%`` is a comment, too.
 
     Args:
         path: the file.
@@ -69,6 +73,8 @@ class EdgeFile(Topology):
     _fedsim_graph: Graph | None = None
     """The content of a file that is no list of edges."""
     _fedsim_directed = False
+    _fedsim_percent_lines = 0
+    """The number of lines that begin with ``%``, which releases before 0.9.0 took for a header or for edges."""
 
     def __init__(self, path: str | None = None, rows: str | None = None, directed: bool = False) -> None:
         if path is None:
@@ -77,12 +83,17 @@ class EdgeFile(Topology):
         if rows is not None:
             check_choice("rows", rows, ("edges", "neighbours", "matrix"))
         self._fedsim_directed = check_bool("directed", directed)
-        graph, self._rows = _read(f"path={self.path}", Path(self.path), rows, directed)
+        where = f"path={self.path}"
+        text = _read_text(where, Path(self.path))
+        graph, self._rows = _read(where, Path(self.path), text, rows, directed)
         if graph is None:
             self.sha256 = hashlib.sha256(repr([row[1:] for row in self._rows]).encode()).hexdigest()
         else:
             self._fedsim_graph = Graph(graph, f"topology.path={self.path}", directed)
             self.sha256 = self._fedsim_graph.sha256
+        self._fedsim_percent_lines = len(PERCENT_LINE.findall(text or ""))
+        if text and self._fedsim_percent_lines == 1:
+            self.sha256 = _hash_with_header(self, where, text) or self.sha256
         self._edges: dict[int, NDArray[np.int64]] = {}
         """Results of :meth:`_edges_of`, which each gossip step needs."""
 
@@ -168,20 +179,44 @@ class EdgeFile(Topology):
         return edges
 
 
-def _read(where: str, path: Path, kind: str | None, directed: bool) -> tuple[Any, list[tuple[int, str, str]]]:
-    """Return the argument for a :class:`Graph`, or else None and the rows of a list of edges."""
-    from fedsim.data.tables.layout import extent
-    from fedsim.devices import graph_files  # late, because NetworkX and pandas take a second
+def _hash_with_header(file: EdgeFile, where: str, text: str) -> str | None:
+    """Return the hash of releases that took a first line with ``%`` for a header, if they got the same edges.
 
-    if not path.is_file():
-        raise ConfigError(f"{where}: there is no such file")
-    text = None if path.suffix.lower() == ".npy" else _read_text(where, path)
+    Their runs then stay in their sweeps and groups.
+    """
+    lines = [cells for _, cells in _cells_of(where, text.splitlines())]
+    if not lines or not lines[0][0].startswith("%") or min(map(len, lines)) < 2 or _find_columns(lines) != (0, (0, 1)):
+        return None
+    earlier = [(_whole(one), _whole(other)) for one, other, *_ in lines]
+    present: Iterable[Sequence[str]] = [row[1:] for row in file._rows]
+    if graph := file._fedsim_graph:
+        if graph._weights is not None or set(graph._nodes) != set().union(*earlier[1:]):
+            return None
+        present = np.array(graph._nodes)[graph._pairs].tolist()
+    edge = tuple if file._fedsim_directed else frozenset
+    before, now = ({edge(pair) for pair in each if pair[0] != pair[1]} for each in (earlier[1:], present))
+    return hashlib.sha256(repr(earlier).encode()).hexdigest() if before == now else None
+
+
+def _read(
+    where: str, path: Path, text: str | None, kind: str | None, directed: bool
+) -> tuple[Any, list[tuple[int, str, str]]]:
+    """Return the argument for a :class:`Graph`, or else None and the rows of a list of edges."""
+    from fedsim.data.limits import check_fits
+    from fedsim.data.tables.layout import extent
+    from fedsim.devices import graph_collections, graph_files  # late, because NetworkX and pandas take a second
+
     graph = graph_files.read_npy(where, path) if text is None else graph_files.parse_document(where, text, directed)
     if text is None or graph is not None:
         if kind:
             warn_once(f"topology.rows={kind}: has no effect, because {path} is no text file of rows")
         return graph, []
-    lines, count = _cells_of(where, text), None
+    check_fits(where, "its cells", BYTES_PER_CELL * sum(map(text.count, "\n\t;, ")), "use a smaller graph")
+    if (graph := graph_collections.parse_collected(where, text)) is not None:
+        if kind:
+            warn_once(f"topology.rows={kind}: has no effect, because the first comment of {path} names its format")
+        return graph, []
+    lines, count = _cells_of(where, _without_percent_comments(text.splitlines())), None
     if (
         len(lines) > 1
         and extent(lines[0][1]) == 1
@@ -232,13 +267,17 @@ def _named(columns: tuple[int, int]) -> str:
 
 def _find_columns(lines: list[list[str]]) -> tuple[int, tuple[int, int]]:
     """Return how many columns only number the rows, and the two columns of the peers, given all cells."""
-    header = [re.sub(r"[\W_]", "", each).casefold() for each in lines[0]]
+    header = _plain_header(lines[0])
     pair = _peer_columns(header)
     if pair is not None and len(lines[-1]) == len(header) + 1 and _counts_rows(lines[1:]):
         header.insert(0, "")  # R's write.table gives its column of row numbers no name
     skipped = int(len(header) > 2 and header[0] in ROW_NUMBERS)
     one, other = (skipped, skipped + 1) if pair is None else map(header.index, pair)
     return skipped, (one, other)
+
+
+def _plain_header(cells: list[str]) -> list[str]:
+    return [re.sub(r"[\W_]", "", each).casefold() for each in cells]
 
 
 def _peer_columns(header: list[str]) -> tuple[str, str] | None:
@@ -249,10 +288,15 @@ def _counts_rows(rows: list[list[str]]) -> bool:
     return all(cells[0] == str(number) for number, cells in enumerate(rows, 1))
 
 
-def _read_text(where: str, path: Path) -> str:
+def _read_text(where: str, path: Path) -> str | None:
+    """Return the text of a file; None for an npy file."""
     from fedsim.data.tables.charsets import read_utf8
     from fedsim.devices.graph_files import check_document_size
 
+    if not path.is_file():
+        raise ConfigError(f"{where}: there is no such file")
+    if path.suffix.lower() == ".npy":
+        return None
     try:
         check_document_size(where, path)
         content = read_utf8(where, path, None)[0]
@@ -263,12 +307,9 @@ def _read_text(where: str, path: Path) -> str:
     return content.decode()
 
 
-def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
+def _cells_of(where: str, lines: list[str]) -> list[tuple[int, list[str]]]:
     """Return the number and the cells of each line that is not empty or a comment."""
-    from fedsim.data.limits import check_fits
-
-    check_fits(where, "its cells", BYTES_PER_CELL * sum(map(text.count, "\n\t;, ")), "use a smaller graph")
-    lines = _without_comments(text.splitlines())
+    lines = _without_comments(lines)
     unquoted, filled = lines, [each.strip() for each in lines if each.strip()]
     if all(map(TUPLE.fullmatch, filled)):  # each tuple is an edge
         lines = [each.strip().strip("()") for each in lines]
@@ -286,6 +327,23 @@ def _cells_of(where: str, text: str) -> list[tuple[int, list[str]]]:
     except csv.Error as error:
         raise ConfigError(f"{where}: cannot be read ({error_text(error)})") from None
     return [(number, [each.strip() for each in cells]) for number, cells in rows if "".join(cells).strip()]
+
+
+def _without_percent_comments(lines: list[str]) -> list[str]:
+    """Blank the lines that begin with ``%``, except for a header, and an edge of a name such as ``%C3%85land``."""
+    last = next((each for each in reversed(lines) if each.strip() and each.lstrip()[0] not in "%#"), "")
+    separator = next((each for each in "\t;," if each in last), None)
+    last_cells = last.split(separator)
+
+    def is_comment(line: str) -> bool:
+        if not PERCENT_LINE.match(line):
+            return False
+        cells = line.split(separator)
+        if not re.match(r"\s*%\w", line) or len(cells) != len(last_cells):
+            return True
+        return not any(map(str.isalpha, _whole(last_cells[0]))) and _peer_columns(_plain_header(cells)) is None
+
+    return ["" if is_comment(each) else each for each in lines]
 
 
 def _without_comments(lines: list[str]) -> list[str]:

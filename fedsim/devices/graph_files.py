@@ -33,7 +33,7 @@ def read_npy(where: str, path: Path) -> Any:
         matrix = np.lib.format.open_memmap(path, mode="r")
     except (OSError, ValueError) as error:
         raise ConfigError(f"{where}: is no npy file of numbers ({error_text(error)}); {AS_EDGES}") from None
-    _check_peers(where, max(matrix.shape, default=0))
+    check_peers(where, max(matrix.shape, default=0))
     return matrix
 
 
@@ -101,7 +101,7 @@ def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
             for column in zip(*rows[1:], strict=False)
         )
     if _is_square(rows):
-        _check_peers(where, len(rows))
+        check_peers(where, len(rows))
         matrix = np.array([list(map(_number, row)) for row in rows])
         is_weighted = (matrix == matrix.T).all() and not matrix.diagonal().any()
         may_be_edges = len(rows) <= 2 and np.isin(matrix, (0, 1)).all()
@@ -131,7 +131,8 @@ def _number(cell: str) -> float:
         return {"true": 1.0, "false": 0.0}.get(cell.lower(), np.nan)
 
 
-def _check_peers(where: str, peers: int) -> None:
+def check_peers(where: str, peers: int) -> None:
+    """Reject a dense matrix that is too large."""
     if peers > MAXIMUM_DENSE:
         raise ConfigError(f"{where}: is a matrix of {peers:,} peers, the limit is {MAXIMUM_DENSE:,}; {AS_EDGES}")
 

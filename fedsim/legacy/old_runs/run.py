@@ -12,6 +12,8 @@ from typing_extensions import override
 
 from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
+from fedsim.core.special_cases import MISREAD_GRAPH
+from fedsim.devices.edges import EdgeFile
 from fedsim.legacy.old_runs import bypasses, checkpoints, clock
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
@@ -59,7 +61,11 @@ class OldRun:
             checkpoints.correct(sim, self._accountant)
         sharing = sim.problem.sharing
         size = sim.layout.size if sharing is None else sharing.parameter_count
-        entries = {RULED_OUT: absent} if (absent := _absent_from_graphs(sim)) else {}
+        entries: dict[str, Any] = {RULED_OUT: absent} if (absent := _absent_from_graphs(sim)) else {}
+        if self.is_before(0, 9) and _misread_graph(self._run, sim):
+            sim.special_cases.add(MISREAD_GRAPH)  # for further resumes, which find the new hash
+        if MISREAD_GRAPH in sim.special_cases:
+            entries[MISREAD_GRAPH] = True
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
         known = corrections_since(run)
         for each in known:
@@ -81,6 +87,14 @@ class _LaterMarks(Account):
     def on_instant_end(self, sim: AccountedRun) -> None:
         for case in sorted(sim.special_cases & self._marks.keys()):
             logger.warning("this run %s", self._marks.pop(case))
+
+
+def _misread_graph(run: Run, sim: Simulation) -> bool:
+    """Return whether a run began with other edges than its file with ``%`` comments has. Only then its hash differs."""
+    file = getattr(sim.strategy, "topology", None)
+    if not (isinstance(file, EdgeFile) and file._fedsim_percent_lines):
+        return False
+    return bool(run.manifest.get("traces", {}).get(type(file).__name__, file.sha256) != file.sha256)
 
 
 def _absent_from_graphs(sim: Simulation) -> list[str]:
