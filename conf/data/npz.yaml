@@ -1,2 +1,2 @@
-# Your own arrays x_train, y_train and, if you like, x_test, y_test, client_train in one npz file
+# Your own arrays x_train, y_train and so on in one npz file, or a folder of PFLlib with a file for each client
 _target_: fedsim.data.files.NpzFile

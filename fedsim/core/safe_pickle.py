@@ -190,6 +190,7 @@ REPLACEMENTS = {
     ("builtins", "slice"): slice,
     ("numpy", "dtype"): _DType,
     ("numpy", "ndarray"): _Array,
+    ("numpy", "matrix"): _Array,
     ("_codecs", "encode"): _encode,
     **{
         (f"numpy.{core}.{module}", name): function

@@ -1,4 +1,4 @@
-"""Data from a NumPy archive."""
+"""Data from a NumPy archive, or from a folder with one for each client."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.assignment import known_test_clients
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
+from fedsim.data.files.client_folder import ClientFolder
+from fedsim.data.files.pickled_arrays import pickled_arrays
 from fedsim.data.files.reading import unreadable
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.image_source import ImageSource
@@ -40,8 +42,12 @@ class NpzFile(ImageSource):
     the file has no test examples, ``x_val, y_val`` or else a fifth of each class are for testing. The names of Keras
     (``x, y``) and MedMNIST (``train_images, train_labels``) are allowed, too.
 
+    A folder has a file with ``x`` and ``y`` for each natural client, as PFLlib writes them: ``train/0.npz``,
+    ``test/0.npz``, and so on.
+
     Args:
-        path: the npz file. Python objects in it are rejected, because loading them could run code.
+        path: the npz file or the folder. Python objects other than PFLlib's dictionary of arrays are rejected, because
+            loading them could run code.
         scaling: ``images`` standardises images, ``features`` each feature, ``all`` all values together, ``none``
             nothing: see :meth:`fedsim.Dataset.from_arrays`.
         shape: shape of one example, such as ``[28, 28]``, if the file has flat rows of pixels; None keeps the rows.
@@ -59,7 +65,7 @@ class NpzFile(ImageSource):
         if path is None:
             raise ConfigError("path=null: give the npz file that holds " + ", ".join(ARRAYS))
         self.path = str(check_path("path", path))
-        if not Path(self.path).is_file():
+        if not (Path(self.path).is_file() or Path(self.path).is_dir()):
             raise ConfigError(f"path={self.path}: no such file")
         self.scaling = check_choice("scaling", scaling, SCALINGS)
         self.shape = without_omegaconf(shape)
@@ -67,18 +73,37 @@ class NpzFile(ImageSource):
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
         """Read the examples. The arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
         where = f"data.path={self.path}"
-        with opened_arrays(Path(self.path)) as archive:
-            names, notes = _chosen(where, archive.files, encoding is EARLIER)
-            arrays = read_arrays(archive, {key: names[key] for key in names if key != "client_test"}, where)
-            tested = _test_clients(archive, names, len(arrays.get("y_test", ())))
-        clients = arrays.pop("client_train", None)
+        options = {"targets": targets, "shape": self.shape, "scaling": self.scaling, "name": where}
+        if Path(self.path).is_dir():
+            folder = ClientFolder(Path(self.path))
+            arrays, labels, notes = folder.read(_examples_in), "y", folder.notes
+            tested = arrays.pop("client_test", None)
+            if targets == "classes" and encoding is None:
+                options["label_names"] = folder.classes(arrays)
+        else:
+            with opened_arrays(Path(self.path)) as archive:
+                names, notes = _chosen(where, archive.files, encoding is EARLIER)
+                arrays = read_arrays(archive, {key: names[key] for key in names if key != "client_test"}, where)
+                tested, labels = _test_clients(archive, names, len(arrays.get("y_test", ()))), names["y_train"]
+        options["clients"] = arrays.pop("client_train", None)
         if (y := arrays["y_train"]).ndim == 2 and targets == "classes" and _has_several_labels(y):
             raise ConfigError(
-                f"{where}: an example has any number of {y.shape[1]} labels in {names['y_train']}; add "
-                "problem.targets=multilabel"
+                f"{where}: an example has any number of {y.shape[1]} labels in {labels}; add problem.targets=multilabel"
             )
-        options = {"clients": clients, "targets": targets, "shape": self.shape, "scaling": self.scaling, "name": where}
         return self._from_arrays(*arrays.values(), **options, encoding=encoding, test_clients=tested).described(*notes)
+
+
+def _examples_in(path: Path) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return the inputs and the labels in the file of one client."""
+    where = f"data.path={path}"
+    with opened_arrays(path) as archive:
+        found = [[name for name in archive.files if (standard_name(name) or " ")[0] == role] for role in "xy"]
+        if list(map(len, found)) != [1, 1]:
+            raise ConfigError(f"{where}: must have one array x and one array y; it has {listed(archive.files)}")
+        x, y = read_arrays(archive, {"x": found[0][0], "y": found[1][0]}, where).values()
+    if not (x.ndim and y.ndim and len(x) == len(y)):
+        raise ConfigError(f"{where}: x is {list(x.shape)}, and y {list(y.shape)}; give one label for each example")
+    return x, y
 
 
 def _test_clients(archive: Any, names: Mapping[str, str], count: int) -> Any:
@@ -95,6 +120,8 @@ def _test_clients(archive: Any, names: Mapping[str, str], count: int) -> Any:
 
 def has_test_arrays(path: Path) -> bool:
     """Return whether :class:`NpzFile` finds test examples in a file, and so does not split its training examples."""
+    if path.is_dir():
+        return "test" in ClientFolder(path).files
     with opened_arrays(path) as archive:
         return "x_test" in _chosen(f"data.path={path}", archive.files, as_earlier=False)[0]
 
@@ -149,14 +176,14 @@ def _chosen(where: str, names: list[str], as_earlier: bool) -> tuple[dict[str, s
 
 
 @contextmanager
-def opened_arrays(path: Path) -> Iterator[np.lib.npyio.NpzFile[Any]]:
+def opened_arrays(path: Path) -> Iterator[Any]:
     """Open an npz file, and convert the errors of reading it to a :class:`ConfigError`."""
     try:
         archive = np.load(path, allow_pickle=False, mmap_mode="r")
         if not isinstance(archive, np.lib.npyio.NpzFile):
             raise ValueError("it holds one bare array")
         with archive:
-            yield archive
+            yield pickled_arrays(archive, path) or archive
     except ConfigError:
         raise
     except (OSError, ValueError, EOFError, MemoryError, zipfile.BadZipFile, zlib.error) as error:

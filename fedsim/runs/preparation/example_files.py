@@ -17,6 +17,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
 from fedsim.data.files import ImageFolder, NpzFile, TableFile
+from fedsim.data.files.client_folder import client_files
 from fedsim.data.files.image_paths import labelled_images
 from fedsim.data.files.npz import has_test_arrays
 from fedsim.data.loading import load_and_hash
@@ -65,7 +66,9 @@ def has_test_part(file: Path, configured: Mapping[str, Any], encoding: Encoding,
 def _source_settings(file: Path, configured: Mapping[str, Any], encoding: Encoding) -> dict[str, Any]:
     """Return the class and the settings of the reader of a file: the server's, if it reads this kind of file."""
     has_folders = file.is_dir() and any(each.is_dir() and each.name[0] != "." for each in file.iterdir())
-    target = ARRAYS if file.suffix.lower() == ".npz" else IMAGES if has_folders and len(encoding.shape) == 3 else TABLE
+    target = IMAGES if has_folders and len(encoding.shape) == 3 else TABLE
+    if file.suffix.lower() == ".npz" or (has_folders and "train" in client_files(file)):
+        target = ARRAYS
     is_other_reader = "path" in configured and configured["_target_"] not in (TABLE, IMAGES, ARRAYS)
     if configured["_target_"] == target or (is_other_reader and not configured["_target_"].startswith("fedsim.")):
         left_out = SERVER_ONLY + (TEST_ROWS if configured["_target_"] == TABLE else ())
