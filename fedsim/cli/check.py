@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
@@ -21,7 +23,9 @@ def main(overrides: Sequence[str]) -> int:
     config, choices = compose_command(list(overrides), "and fedsim check takes one configuration")
     has_clients = any(each.startswith("clients=") for each in overrides)
     data = config["data"]
+    fill = data.get("fill")
     errors: dict[type, ConfigError] = {}
+    unusable: list[str] = []
     with shown_by(lambda _: None):  # the warnings are printed together below
         while True:
             try:
@@ -31,17 +35,12 @@ def main(overrides: Sequence[str]) -> int:
                 if type(error) in errors or not isinstance(error, (ColumnsError, LackingError)):
                     raise next(iter(errors.values()), error) from None
                 errors[type(error)] = error
-                if isinstance(error, ColumnsError):
-                    data["exclude"] = [*as_list(data.get("exclude")), *error.columns]
-                else:
-                    data["fill"] = "median"
+                unusable += _mend(data, error)
     found = problem.findings or Findings()
     warned = [line.removeprefix(WARNING) for each in problem.remarks if (line := each.lstrip()).startswith(WARNING)]
     lines = [str(each).removeprefix(f"data.path={data.get('path')}: ") for each in errors.values()]
     lines += [each for each in warned if each != found.advice]
-    unusable = getattr(errors.get(ColumnsError), "columns", ())
-    remedy = Findings((), found.excluded, (*unusable, *found.unwanted), found.group).remedy
-    remedy = f"{remedy} data.fill=median".strip() if LackingError in errors else remedy
+    remedy = replace(found, unwanted=(*unusable, *found.unwanted), has_gaps=data.get("fill") != fill).remedy
     for line in problem.data_summary or ["these data come with fedsim or with your code, and are not checked"]:
         print(one_line(line))
     print(f"{counted(len(lines), 'finding')}:" if lines else "no findings")
@@ -50,6 +49,18 @@ def main(overrides: Sequence[str]) -> int:
     if remedy and lines:
         print(one_line(Findings.ADVICE + remedy))
     return 2 if errors else 0
+
+
+def _mend(data: Any, error: ConfigError) -> list[str]:
+    """Change the settings of the data so that an error about columns ends, and return the columns that are left out."""
+    if not isinstance(error, ColumnsError):
+        data["fill"] = "median"
+        return []
+    if error.with_gaps:
+        data["fill"] = "median"
+    unusable = [each for each in error.columns if each not in error.with_gaps]
+    data["exclude"] = [*as_list(data.get("exclude")), *unusable]
+    return unusable
 
 
 def _prepared(assembly: Assembly, has_clients: bool) -> LabelledProblem:

@@ -17,6 +17,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 from fedsim.data.differences import MOST_DATES, revealing_dates
 from fedsim.data.findings import Findings
+from fedsim.data.missing_codes import MissingCodes
 from fedsim.data.sites import Sites
 from fedsim.data.summary import listed, shown
 from fedsim.data.target_kinds import target_kind
@@ -26,9 +27,6 @@ SAMPLE = 20_000
 
 SMALLEST_SITE, ROWS_OF_SITE = 20, 2000
 """Sites with fewer rows than the first number are not compared with the others, and larger ones by a sample."""
-
-MISSING_CODES = (-9999, -999, -99, -9, 99, 999, 9999)
-"""Numbers that often stand for a missing value."""
 
 _DRAW = Randomness(0)
 
@@ -60,25 +58,25 @@ def check_data(
         has_client_tests: whether clients hold out examples for testing.
         is_weighted: whether the classes have weights, which is the remedy for rare ones.
     """
-    found = data.findings or Findings()
-    lines, leaks, odd = [*found.lines], [], {}
+    codes = MissingCodes(data.findings or Findings())
+    lines, leaks, odd = [], [], {}
     order = _DRAW("check").permutation(len(data.train_y))[:SAMPLE]
     labels = _labels(data, order)
     groups = None if data.ties is None or data.ties.groups is None else data.ties.groups[order]
     compared, site = _compared_rows(sites)
     dates: dict[str, NDArray[np.float64]] = {}
-    coded: dict[int, list[str]] = {}
     for column in _columns(data):
-        if column.kind == "number":
-            for code in _missing_codes(column.values[order]):
-                coded.setdefault(code, []).append(column.name)
         if any(_gives_away(column.values[order], column.kind, y, are_classes, groups) for y, are_classes in labels):
             leaks.append(column.name)
             continue
+        if column.kind == "number":
+            codes.add(column.name, column.values)
         if sites is not None and (oddity := _odd_sites(column, compared, site, sites.names)):
             odd[column.name] = oddity
         if column.kind == "date" and len(dates) < MOST_DATES:
             dates[column.name] = column.known(order)
+    if data.targets in ("numbers", "survival") and not data.is_lazy:  # data.missing does not apply to numbered classes
+        codes.add("the label", np.concatenate([data.train_y.numpy(), data.test_y.numpy()]).ravel(), is_label=True)
     if leaks:
         subject = f"column {shown(leaks[0])} gives" if len(leaks) == 1 else f"the columns {listed(leaks, 20)} each give"
         lines.append(f"{subject} the label away in nearly every row; is it known when a prediction is needed?")
@@ -88,17 +86,12 @@ def check_data(
             f"column {shown(later)} minus column {shown(earlier)} gives the label away; are both known when a "
             "prediction is needed?"
         )
-    lines += [
-        f"{code} is far from the other values of {listed(names)}; if it stands for a missing value, set "
-        f"data.missing={code} data.fill=median"
-        for code, names in coded.items()
-    ]
-    lines += [each.line for each in odd.values()][:10]
+    lines += list(odd.values())[:10]
     if others := list(odd)[10:]:
         lines.append(f"further columns are constant or far off at a site: {listed(others, 20)}")
     lines += [*_repeated_rows(data), *_rare_classes(data, is_weighted), *_unused_sites(sites, has_client_tests)]
-    far_off = [name for name, each in odd.items() if each.is_far_off]
-    return replace(found, lines=tuple(lines), unwanted=(*found.unwanted, *leaks, *far_off))
+    found = codes.findings()
+    return replace(found, lines=(*found.lines, *lines), unwanted=(*found.unwanted, *leaks))
 
 
 def _columns(data: Dataset) -> Iterator[_Column]:
@@ -151,15 +144,6 @@ def _gives_away(x: NDArray[Any], kind: str, y: NDArray[Any], are_classes: bool, 
     return bool(by_chance >= 15 and changes + np.sqrt(changes) <= 0.05 * by_chance)
 
 
-def _missing_codes(values: NDArray[Any]) -> Iterator[int]:
-    """Yield the repeated codes that are the only negative value, or further from the others than their range."""
-    for code in {round(values.min()), round(values.max())}.intersection(MISSING_CODES):
-        others = values[np.abs(values - code) > 0.01]  # undoing the scaling leaves a small error
-        span = np.ptp(others) if 0 < len(others) <= len(values) - 3 else 0
-        if span and (code < -0.01 < others.min() or np.abs(others - code).min() > span):
-            yield code
-
-
 def _compared_rows(sites: Sites | None) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the positions of the rows by which sites are compared, and their sites."""
     site = np.arange(0) if sites is None else np.concatenate([sites.of_train, sites.of_test])
@@ -169,16 +153,7 @@ def _compared_rows(sites: Sites | None) -> tuple[NDArray[np.int64], NDArray[np.i
     return rows, site[rows]
 
 
-class _Oddity(NamedTuple):
-    """A finding about a column at a few sites, where it is far off or else constant."""
-
-    line: str
-    is_far_off: bool
-
-
-def _odd_sites(
-    column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64], names: tuple[str, ...]
-) -> _Oddity | None:
+def _odd_sites(column: _Column, rows: NDArray[np.int64], site: NDArray[np.int64], names: tuple[str, ...]) -> str | None:
     """Return a finding if a column is constant or far off at a few sites.
 
     A constant is reported if rows drawn from the other sites would all have it with a probability below one in a
@@ -199,10 +174,9 @@ def _odd_sites(
             # Undoing the scaling of float32 inputs leaves an error in proportion to the column's size.
             constant_value = 0.0 if abs(low[odd[0]]) < 1e-6 * np.abs(values).max() else low[odd[0]]
             value = "" if column.kind != "number" else f" ({constant_value:.4g})"
-            return _Oddity(
+            return (
                 f"column {shown(column.name)} is constant{value} at {listed(names[each] for each in odd)}, but not at "
-                f"the other sites; if it was not recorded there, the other sites can still learn from it",
-                is_far_off=False,
+                f"the other sites; if it was not recorded there, the other sites can still learn from it"
             )
     if column.kind != "number":
         return None
@@ -215,10 +189,9 @@ def _odd_sites(
     if not 0 < is_far.sum() <= len(ids) // 2:
         return None
     far = np.flatnonzero(is_far)
-    return _Oddity(
+    return (
         f"column {shown(column.name)} is far off at {listed(names[each] for each in ids[far])}: its median is "
-        f"{median[far[0]]:.4g}, but {median[usual]:.4g} at {shown(names[ids[usual]])}; is its unit different there?",
-        is_far_off=True,
+        f"{median[far[0]]:.4g}, but {median[usual]:.4g} at {shown(names[ids[usual]])}; is its unit different there?"
     )
 
 

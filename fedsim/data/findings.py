@@ -22,6 +22,9 @@ MISFITS = {
 }
 """The kinds of a :class:`Misfit`, in the words of a deployment's server, with a place for the columns."""
 
+MISSING_CODES = (-9999, -999, -99, -9, 99, 999, 9999)
+"""Numbers that often stand for a missing value."""
+
 
 class Misfit(NamedTuple):
     """A way in which a table does not fit the encoding of other data. Only ``details`` quotes its content."""
@@ -39,6 +42,8 @@ class MisfitError(ConfigError):
     """The part of the message that says how to leave the column out; empty if this is no remedy."""
     for_features = ""
     """The part of the message that only applies if the column is a feature."""
+    needs_fill = False
+    """Whether ``data.fill`` is a remedy."""
 
     @classmethod
     def of(cls, kind: str, column: Any, text: str) -> MisfitError:
@@ -65,6 +70,12 @@ class Findings:
         group: a column that should be ``data.group``; None if there is none.
         of_files: whether the data were read from files, and not from a data frame.
         misfits: for a table with the encoding of other data, what does not fit it; otherwise None.
+        markers: the texts that ``data.missing`` has already.
+        is_filled: whether ``data.fill`` is set.
+        codes_in_ids: those of ``MISSING_CODES`` that are a group or a time, each with its column.
+        codes: numbers to add to ``data.missing``.
+        has_coded_labels: whether some labels are such numbers.
+        has_gaps: whether features lack values, so that they need ``data.fill``.
     """
 
     ADVICE: ClassVar[str] = "to fix all findings about columns, set "
@@ -75,6 +86,12 @@ class Findings:
     group: str | None = None
     of_files: bool = True
     misfits: tuple[Misfit, ...] | None = None
+    markers: tuple[str, ...] = ()
+    is_filled: bool = False
+    codes_in_ids: tuple[tuple[int, str], ...] = ()
+    codes: tuple[int, ...] = ()
+    has_coded_labels: bool = False
+    has_gaps: bool = False
 
     @property
     def remedy(self) -> str:
@@ -84,7 +101,18 @@ class Findings:
             words.append(list_setting("exclude", dict.fromkeys([*self.excluded, *unwanted]), self.of_files))
         if self.group is not None:
             words.append(override("data.group", self.group) if self.of_files else f"group={self.group!r}")
+        if self.codes:
+            words.append(self._missing_setting())
+        if self.has_gaps or (self.codes and not self.is_filled):
+            words.append("data.fill=median" if self.of_files else "fill='median'")
+        if self.has_coded_labels:
+            words.append("data.skip_unlabelled=true" if self.of_files else "skip_unlabelled=True")
         return (" " if self.of_files else ", ").join(words)
+
+    def _missing_setting(self) -> str:
+        if self.markers or len(self.codes) > 1:
+            return list_setting("missing", (*self.markers, *self.codes), self.of_files)
+        return f"data.missing={self.codes[0]}" if self.of_files else f"missing={self.codes[0]}"
 
     @property
     def advice(self) -> str:

@@ -110,6 +110,64 @@ def test_rows_that_are_equal_by_chance_are_no_copies() -> None:
     assert lines(clean()) == lines(frame) == lines(frame.assign(label=frame["a"] + frame["b"] > 17)) == ()
 
 
+def coded(frame: pd.DataFrame, name: str, code: float, every: int = 25) -> pd.DataFrame:
+    return frame.assign(**{name: frame[name].where(frame.index % every > 0, code)})
+
+
+REMEDIES = {
+    "one code": (lambda t: coded(t, "b", -9999), {}, "missing=-9999, fill='median'"),
+    "two in a column": (
+        lambda t: coded(coded(t, "b", 999), "b", -99, 31), {"fill": "mean"}, "missing=['-99', '999']",
+    ),
+    "given markers": (
+        lambda t: coded(coded(t, "b", -9), "a", -1, 7), {"missing": -1, "fill": "zero"}, "missing=['-1', '-9']",
+    ),
+    "most of a site": (
+        lambda t: t.assign(b=t["b"].where(t.index > 190, -9999)), {}, "missing=-9999, fill='median'",
+    ),
+    "once in another column": (
+        lambda t: coded(coded(t, "b", -999), "a", -999, 600), {}, "missing=-999, fill='median'",
+    ),
+    "in the label": (
+        lambda t: coded(coded(t.assign(label=t.index % 17), "b", -999), "label", -999, 31),
+        {"targets": "numbers"},
+        "missing=-999, fill='median', skip_unlabelled=True",
+    ),
+    "far off": (PLANTED["column b is far off at north"], {}, ""),
+    "a value of another column": (lambda t: coded(coded(t, "a", 99), "b", 99, 600), {}, ""),
+    "a group": (lambda t: coded(t, "a", 99).assign(bed=t.index // 3), {"group": "bed"}, ""),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("kind", REMEDIES)
+def test_the_remedy_removes_codes_and_no_measurement(kind: str) -> None:
+    changed, settings, remedy = REMEDIES[kind]
+    frame = changed(clean())
+    data = Dataset.from_frame(frame, client="site", scaling="features", **settings)
+    found = check_data(data, Sites.of(data))
+    assert found.remedy == remedy
+    if remedy:
+        mended = Dataset.from_frame(frame, client="site", scaling="none", **settings | eval(f"dict({remedy})"))
+        assert 0 <= mended.train_x.min() <= mended.train_x.max() < 120
+        assert mended.train_y.min() == 0
+    else:
+        assert [each for each in found.lines if "far off" in each or "empty these cells" in each]
+
+
+@pytest.mark.slow
+def test_the_printed_remedy_keeps_columns_with_codes_or_gaps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    frame = coded(coded(coded(clean(), "b", -9999), "b", -999, 31), "a", np.nan, 7)
+    frame.assign(alive=1 - frame["label"], town=[f"town {at}x" for at in range(600)]).to_csv("t.csv", index=False)
+    assert main(["check", *TABLE, "data.scaling=features"]) == 2
+    remedy = shlex.split(capsys.readouterr().out.splitlines()[-1].partition(", set ")[2])
+    assert remedy == ["data.exclude=[town,alive]", "data.missing=[-9999,-999]", "data.fill=median"]
+    assert main(["check", *TABLE, "data.scaling=features", *remedy]) == 0
+    assert "no findings" in capsys.readouterr().out
+
+
 @pytest.mark.slow
 def test_one_setting_mends_all_findings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

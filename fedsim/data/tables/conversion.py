@@ -48,6 +48,8 @@ class ColumnsError(ConfigError):
     """Some columns cannot be features."""
 
     columns: Sequence[str] = ()
+    with_gaps: Sequence[str] = ()
+    """Those of them that only need ``data.fill``."""
 
 
 @dataclass(frozen=True)
@@ -293,7 +295,7 @@ def _with_all_columns(
     roles: ColumnRoles,
 ) -> ConfigError:
     """Return an error about one column with the advice to leave out all columns that cannot be features."""
-    train, unusable = tables[0], []
+    train, unusable, with_gaps = tables[0], [], []
     if not isinstance(error, MisfitError) or not error.advice:
         return error
     for name in names:
@@ -304,14 +306,17 @@ def _with_all_columns(
                     check_digits(table, feature.name, feature_values(table, feature, roles.markers))
         except LackingError as lacking:
             return lacking
-        except ConfigError:
+        except ConfigError as other:
             unusable.append(name)
+            if isinstance(other, MisfitError) and other.needs_fill:
+                with_gaps.append(str(name))
     text = str(error)
     if len(unusable) > 1:
         setting = train.setting("exclude", dict.fromkeys(map(str, [*train.excluded, *unusable])))
         text = text.replace(error.advice, f"leave out all {len(unusable)} columns that cannot be features by {setting}")
     combined = ColumnsError(text)
     combined.columns = [str(each) for each in unusable]
+    combined.with_gaps = with_gaps
     return combined
 
 

@@ -210,12 +210,14 @@ def feature_values(table: Table, feature: Feature, markers: Sequence[str]) -> ND
         return values
     if feature.fill is None:
         advice = table.leave_out(name)
-        raise table.error(
+        error = table.error(
             name,
             f"has {is_gap.sum()} missing values; fill them in, or {advice}. The first is in "
             f"{table.place(is_gap)}. Training with {table.setting('fill', 'median')} fills them from the training rows",
             advice,
         )
+        error.needs_fill = True
+        raise error
     return np.where(is_gap, values.dtype.type(feature.fill), values)
 
 

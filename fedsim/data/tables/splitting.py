@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import plain_name, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.findings import Findings, without_advice_for_features
+from fedsim.data.findings import MISSING_CODES, Findings, without_advice_for_features
 from fedsim.data.folds import Tested
 from fedsim.data.holding_out import Indices, Mask, Ties, too_large
 from fedsim.data.reading import step
@@ -300,7 +300,17 @@ def split_findings(
             )
     unwanted = dict.fromkeys(each for one in tables for each in one.unwanted)
     excluded = tuple(map(str, as_list(roles.exclude)))
-    return Findings(tuple(lines), excluded, tuple(unwanted), group, bool(table.files))
+    return Findings(
+        tuple(lines), excluded, tuple(unwanted), group, bool(table.files), markers=tuple(roles.markers),
+        is_filled=roles.fill is not None,
+        codes_in_ids=_codes_in(table, [*as_list(roles.group), *as_list(roles.time), *as_list(group)]),
+    )  # fmt: skip
+
+
+def _codes_in(table: Table, names: Sequence[Any]) -> tuple[tuple[int, str], ...]:
+    """Return the ``MISSING_CODES`` in some columns, each with its column."""
+    cells = {str(name): set(table.texts(name)[0]) for name in names}
+    return tuple((code, name) for name in cells for code in MISSING_CODES if {f"{code}", f"{code}.0"} & cells[name])
 
 
 def _lopsided(table: Table, roles: ColumnRoles, split: Split) -> list[str]:

@@ -239,7 +239,7 @@ class Table:
         self.unwanted.append(str(name))
         return f"leave it out by {self.setting('exclude', dict.fromkeys(map(str, [*self.excluded, name])))}"
 
-    def error(self, name: Any, text: str, advice: str = "", for_features: str = "") -> ConfigError:
+    def error(self, name: Any, text: str, advice: str = "", for_features: str = "") -> MisfitError:
         """Return an error about a column. The last arguments are parts of ``text``, see :class:`MisfitError`."""
         error = MisfitError.of("cell", name, f"{self.where}: column {shown(name)} {text}")
         error.advice = advice
