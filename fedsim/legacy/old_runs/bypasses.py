@@ -9,7 +9,6 @@ from typing import Any
 from fedsim.core.errors import ConfigError
 from fedsim.legacy.unrecorded import unrecorded_gaps
 from fedsim.runs import Run
-from fedsim.runs.preparation.privacy import guarantee_so_far
 from fedsim.simulation.bypasses import Bypasses, bypasses_of, without_noise_text
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.tasks import Status
@@ -21,12 +20,12 @@ def recover(sim: Simulation, state: Mapping[str, Any], run: Run) -> None:
     Raises:
         ConfigError: if the run would have been stopped. Its files then stay as they are.
     """
-    if Bypasses.key in state or sim.channel.accountant is None or (guarantee := guarantee_so_far(sim)) is None:
+    if Bypasses.key in state or sim.channel.accountant is None:
         return
     # The files may have later rows, or a damaged last part.
     run = replace(run, in_memory={"events": sim.tasks.log.table(), "links": sim.links.log.table()})
     account = bypasses_of(sim)
-    account.not_covered = list(unrecorded_gaps(run, guarantee.not_covered))
+    account.not_covered = list(unrecorded_gaps(run, sim.strategy.not_private))
     unsent = run.events[(run.events["up_bytes"] == 0) & run.events["arrived"].notna()]
     first_result = unsent.groupby("client")["arrived"].min()
     waiting = [task for task in sim.open_tasks() if task.status == Status.ARRIVED]
