@@ -24,7 +24,6 @@ from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
 from fedsim.core.process import SignalHandler
 from fedsim.core.repeats import run_warnings
-from fedsim.core.snapshot import Snapshot, keeping
 from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
@@ -42,7 +41,7 @@ from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defa
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
 from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
-from fedsim.runs.provenance.identity import config_of, identify, initial_identity, with_imported_code
+from fedsim.runs.provenance.identity import config_of, identify, initial_identity
 from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.provenance.stale_modules import warn_of_stale_run
 from fedsim.runs.provenance.traits import traits_of
@@ -194,19 +193,13 @@ def simulate(
     tracker.check(out if isinstance(out, Path) else None)
 
     record = RecordMaker(setup, config)
-    with (
-        one_thread(),
-        stored_kernel(pool, setup.resumed),
-        record.running(),
-        keeping(Snapshot(as_imported=True)) as snapshot,
-    ):
+    with one_thread(), stored_kernel(pool, setup.resumed), record.running():
         sim = prepare(setup)
         check_memory(sim, _budget_bytes(checkpoint), has_folder=out is not None)
 
         settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
         settings = ordinary({**settings, "group": setup.group} if setup.group else dict(settings))
         identity = identity_of(sim, settings, choices or {}, initial) | record.entries(settings)
-        warn_of_stale_run(snapshot)
         check_own_models(strategy, problem, checkpoint, out)
         check_final_state(strategy, checkpoint, out)
         if resume and isinstance(out, Path) and must_recompute(out):
@@ -226,9 +219,7 @@ def simulate(
             sim.tasks.preparation.note_rules()
             directory = open_directory(out, overwrite, resume)
             check_disk(sim, _budget_bytes(checkpoint), directory.path if directory else None)
-            recorder = Recorder(
-                directory, settings, identity, checkpoint, lambda own: record.with_state(with_imported_code(own))
-            )
+            recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
             display = with_progress(sim, observer, progress, announces=config is None, is_resumed=resume)
             with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
                 return run_recorded(sim, recorder, tracker, watch, resume)
@@ -399,6 +390,7 @@ def identity_of(
     With ``initial``, it includes the hash of the initial model.
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
+    warn_of_stale_run()
     identity |= device_traits(sim)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 

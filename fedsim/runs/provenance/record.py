@@ -19,12 +19,13 @@ from fedsim.core.arguments import IN_EFFECT, Calls, Recorded, accept, described,
 from fedsim.core.descriptions import SCALARS, dotted_name, short_hash
 from fedsim.core.evidence import evidence_in
 from fedsim.core.introspection import argument_defaults, is_fedsim
+from fedsim.core.snapshot import Snapshot, keeping
 from fedsim.data.dataset import Dataset
 from fedsim.legacy.names import find_stored
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, owned_by
 from fedsim.runs.provenance.added_settings import implied_settings, with_present_names
 from fedsim.runs.provenance.given_code import given_object
-from fedsim.runs.provenance.identity import PREPARED
+from fedsim.runs.provenance.identity import PREPARED, with_imported_code
 from fedsim.runs.settings import ABOUT, SETTINGS, command_line_key, find_setting, is_command, is_within
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Round
@@ -83,7 +84,8 @@ class RecordMaker:
         return {SETTINGS: settings, ABOUT: about}
 
     def with_state(self, identity: Mapping[str, Any]) -> dict[str, Any]:
-        """Return an identity that also names the lists which the run has filled, and the evidence that it changed."""
+        """Return an identity with the files that the run has imported, its filled lists and its changed evidence."""
+        identity = with_imported_code(identity)
         if not isinstance(about := identity.get(ABOUT), Mapping):  # an earlier release has begun the run
             return dict(identity)
         sizes: dict[str, int] = {}
@@ -99,9 +101,13 @@ class RecordMaker:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Context of the run. The attributes that it assigns are no settings of the next run with the same objects."""
+        """Context of the run, which uses one version of the user's files.
+
+        The attributes that it assigns are no settings of the next run with the same objects.
+        """
         try:
-            yield
+            with keeping(Snapshot(as_imported=True)):
+                yield
         finally:
             for key, part in self._parts.items():
                 if isinstance(part, Recorded) and key != "strategy":

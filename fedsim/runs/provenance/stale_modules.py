@@ -12,7 +12,7 @@ from types import FunctionType, ModuleType
 
 from fedsim.core.errors import warn_once
 from fedsim.core.import_record import TEXTS, imported_text
-from fedsim.core.snapshot import Snapshot, Source, keeping, read_source
+from fedsim.core.snapshot import Snapshot, Source, current_snapshot, keeping, read_source
 from fedsim.runs.loading import print_warning
 from fedsim.runs.provenance.imported_files import files_of_module
 
@@ -53,9 +53,10 @@ def warn_if_replaced(definition: type | FunctionType) -> None:
         )
 
 
-def warn_of_stale_run(snapshot: Snapshot) -> None:
+def warn_of_stale_run() -> None:
     """Warn of each file whose loaded module a run in the user's own process uses, and which has changed since."""
-    if snapshot.as_imported:
+    snapshot = current_snapshot()
+    if snapshot is not None and snapshot.as_imported:
         for path in list(snapshot.files):
             with contextlib.suppress(OSError):  # a deleted file cannot be reloaded
                 if _is_stale(path, Source(Path(path).read_bytes())):
