@@ -43,7 +43,7 @@ def import_safely(name: str, own: Collection[str]) -> bool:
             import_module(name)
     except (Exception, SystemExit):  # it may need something that the user's code does first
         return False
-    if computations.has_seen_one or torch.cuda.is_initialized():
+    if computations.has_seen_one or torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         return False
     for each in sys.modules.keys() - modules:
         if package_of(each) in own or ((file := file_of(each)) and is_user_code(file)):
