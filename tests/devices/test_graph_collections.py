@@ -21,6 +21,7 @@ from support.stored_runs import stop
 import fedsim
 from fedsim.cli.main import main
 from fedsim.devices.edges import EdgeFile
+from fedsim.runs.grouping.corrections import correction_warnings
 from fedsim.runs.monitoring.tracking import LiveProgress
 
 MARKET = "%%MatrixMarket matrix coordinate"
@@ -164,7 +165,7 @@ for name in "right", "wrong":
 
 
 @pytest.mark.slow
-def test_stopped_runs_of_0_8_go_on_with_the_right_edges():
+def test_stopped_runs_of_0_8_go_on_with_the_right_edges(caplog):
     unpack(RELEASES / "0.8.0" / CODE, Path())
     Path("right.txt").write_text(f"{MARKET} pattern symmetric\n3 3 2\n3 1\n3 2\n")
     Path("wrong.txt").write_text("% sym posweighted\n3 1 2\n3 2 3\n")
@@ -176,7 +177,8 @@ def test_stopped_runs_of_0_8_go_on_with_the_right_edges():
         assert main(["resume", name, "--allow-changes"]) == 0
         run = fedsim.load(name)
         assert sorted(map(sorted, run.links[["src", "dst"]].tail(4).to_numpy().tolist())) == [[0, 2]] * 2 + [[1, 2]] * 2
-        assert ("misread_graph" in run.manifest) == (name == "wrong")
+        for text in caplog.text, str(correction_warnings({name: [run]})):
+            assert ("a graph with % comments had other edges" in text) == (name == "wrong")
     assert main([*words, "topology.path=right.txt", "out=new"]) == 0
     for key in "model_sha256", "traces":
         assert fedsim.load("new").manifest[key] == fedsim.load("right").manifest[key]

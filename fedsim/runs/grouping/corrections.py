@@ -22,6 +22,7 @@ from fedsim.core.special_cases import (
     GPU_ROUNDING,
     LARGER_ROUND,
     LOWERED_STEPS,
+    MISREAD_GRAPH,
     RATE_AFTER_DRAW,
     SPECIAL_CASES,
 )
@@ -471,6 +472,7 @@ CORRECTIONS = (
     CorrectedResult("0.7.0", _compared_other_sites, "the best model and early stopping compared means of other sites"),
     CorrectedResult("0.7.0", _counted_lost_rounds, "a deployment counted rounds in which all tasks had failed"),
     *BY_SPECIAL_CASE.values(),
+    CorrectedResult("0.9.0", lambda run: MISREAD_GRAPH in run.manifest, "a graph with % comments had other edges"),
     CorrectedResult(
         "0.9.0",
         _had_false_epsilon,
