@@ -90,7 +90,7 @@ def _root_of(package: str) -> str | None:
     except (ImportError, ValueError):  # the second for a module that a program has made
         return None
     place = spec and next(iter(spec.submodule_search_locations or ()), spec.origin)
-    if not place or not os.path.isabs(place) or not is_user_code(place):
+    if not place or not os.path.isabs(place) or not is_user_code(str(place)):  # transformers gives a Path
         return None
     return None if is_installed(package, os.path.dirname(place)) else os.path.dirname(place)
 
