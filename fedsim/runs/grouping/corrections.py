@@ -140,6 +140,24 @@ def _extended_with_larger_round(run: Run) -> bool:
     return is_fixed and bool(run.events["applied_version"].value_counts().max() > run.setting("cohort"))
 
 
+def _had_weighted_parts(run: Run) -> bool:
+    """Return whether batches were computed in parts, with a loss of torch that may have weights."""
+    return bool(_values(run, "micro_batch")) and _uses(run, "CrossEntropyLoss", "NLLLoss")
+
+
+def _may_have_used_server_loss(run: Run) -> bool:
+    """Return whether a user's code could compute a loss on the server's examples that is no plain mean."""
+    is_plain = not (_values(run, "class_weights") or {"sequence", "survival"} & set(_values(run, "targets")))
+    has_own_loss = any(isinstance(each, Mapping) for each in _values(run, "loss"))
+    return bool(_values(run, "server_examples")) and _has_own_code(run) and (has_own_loss or not is_plain)
+
+
+def _ignored_positive_class(run: Run) -> bool:
+    """Return whether nodes with their own data have measured a metric of the positive class."""
+    names = {"sensitivity", "specificity", "average_precision"}
+    return {"positive_class", "evaluated_at_sites"} <= run.summary.keys() and bool(names & set(run.metrics))
+
+
 def _had_long_norms(run: Run) -> bool:
     """Return whether a CPU has computed norms in float32, for a model of more than a million numbers."""
     from safetensors import SafetensorError, safe_open
@@ -485,6 +503,17 @@ CORRECTIONS = (
         "compressed gossip on a changing graph used messages that were not sent, and fed.send bypassed the codec",
     ),
     CorrectedResult("0.9.0", _extended_with_larger_round, "an extended run divided one larger round by cohort"),
+    CorrectedResult(
+        "0.9.0",
+        _had_weighted_parts,
+        "problem.micro_batch divided each part by its own class weights, if the loss has weights or ignores a class",
+    ),
+    CorrectedResult(
+        "0.9.0",
+        _may_have_used_server_loss,
+        "the loss and gradient on the server's examples, if the strategy uses them, were a mean of the batches' means",
+    ),
+    CorrectedResult("0.9.0", _ignored_positive_class, "nodes with their own data ignored the positive class"),
 )  # fmt: skip
 
 
