@@ -80,18 +80,18 @@ class SeenImports(MetaPathFinder):
     """
 
     def __init__(self) -> None:
-        self._names: list[str] = []
+        self._is_shareable: dict[str, bool] = {}
         self._environment = dict(os.environ)
         sys.meta_path.insert(0, self)
 
     @override
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> None:
-        if dict(os.environ) == self._environment:
-            self._names.append(fullname)
+        # The last search decides: an earlier one may only have checked whether the module exists.
+        self._is_shareable[fullname] = dict(os.environ) == self._environment
 
     def libraries(self) -> list[str]:
         """Return the modules of libraries that were imported, in this order."""
-        return [name for name in self._names if _is_library(name)]
+        return [name for name, is_shareable in self._is_shareable.items() if is_shareable and _is_library(name)]
 
 
 def own_packages(run: Any) -> set[str]:
