@@ -9,6 +9,7 @@
 - ``statistics``: the running statistics of the server's model
 - ``evaluation``: the metrics
 - ``accounts`` and ``opening``: optional totals and their limits, such as ``energy`` and ``privacy_accounts``
+- ``bypasses``, ``own_rounds`` and ``initial_statistics``: accounts that check what a strategy does
 - ``program``: strategies that call the event loop themselves
 - ``combination`` and ``compatibility``: which parts of a run work together
 

@@ -32,7 +32,7 @@ from fedsim.runs.provenance.initial_privacy import INITIAL_MODEL, UNREADABLE, ea
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.privacy_accounts import ExamplePrivacy
+from fedsim.simulation.example_account import ExamplePrivacy
 from fedsim.training.constraints import changed_by_examples, may_change_weights
 from fedsim.training.private import other_reads
 
