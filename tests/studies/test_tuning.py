@@ -197,10 +197,13 @@ def test_the_best_at_a_quarter_go_on_as_if_they_had_not_paused(kind):
     runs = [each.runs[0] for each in whole.candidates]
     rows = {run: np.argmax(run.column(column) >= sum(budget.values()) / 4) for run in runs}
     sign = -1 if whole.criterion.larger_is_better else 1
-    runs.sort(key=lambda run: sign * run.column(whole.criterion.column)[rows[run]])
+    kept = sorted(runs, key=lambda run: sign * run.column(whole.criterion.column)[rows[run]])[:2]
+    best = runs.index(min(kept, key=lambda run: sign * run.column(whole.criterion.column)[-1]))
+    kept += runs[max(0, best - 1) : best + 2]  # in these studies, no neighbour is better
     expected, found = stored("whole"), stored("pruned")
-    assert {name for name in found if found[name] == expected[name]} == {run.path.name for run in runs[:2]}
-    for run in runs[2:]:
+    assert {name for name in found if found[name] == expected[name]} == {run.path.name for run in kept}
+    assert set(runs) - set(kept)
+    for run in set(runs) - set(kept):
         assert len(fedsim.load(f"pruned/tuning/{run.path.name}").metrics) == rows[run] + 1
     # What the folder has already changes no decision, and pruned runs can still be completed.
     again = fedsim.compare(content, HERE, "tuning.prune=true", out="whole")
