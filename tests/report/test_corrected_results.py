@@ -76,6 +76,25 @@ def test_only_the_corrections_of_a_run_are_named(
     assert all(words in line for words, line in zip(expected, lines, strict=True))
 
 
+@pytest.mark.parametrize(
+    ("problem_settings", "strategy", "expected"),
+    [
+        ({"micro_batch": 4, "loss": {"_target_": "torch.nn.CrossEntropyLoss"}}, None, ["problem.micro_batch"]),
+        ({"micro_batch": 4}, None, []),
+        ({"server_examples": 10, "class_weights": [1, 9]}, "mine.Method", ["a mean of the batches' means"]),
+        ({"server_examples": 10, "class_weights": [1, 9]}, None, []),
+        ({"server_examples": 10}, "mine.Method", []),
+    ],
+)
+def test_losses_in_parts_are_named_where_they_had_weights(problem_settings, strategy, expected):
+    run = fedsim.load(unpacked("0.1.0") / "complete" / "fedadam")
+    config = {**run.config, "problem": run.config["problem"] | problem_settings}
+    if strategy:
+        config["strategy"] = {"_target_": strategy}
+    lines = across(replace(run, config=config), "0.8.0", "0.9.0").splitlines()
+    assert all(words in line for words, line in zip(expected, lines, strict=True))
+
+
 @pytest.mark.repeats
 @pytest.mark.parametrize("name", ["devices", "python_narrow", "busy_server", "energy"])
 def test_times_that_were_right_get_no_warning_about_the_clock(name: str) -> None:
