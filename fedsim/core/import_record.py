@@ -42,13 +42,6 @@ def _installed_in(folder: str) -> set[str]:
     return names
 
 
-def imported_text(path: str) -> bytes | None:
-    """Return the text of a file as it was imported; None if its module is not loaded."""
-    name, text = TEXTS.get(path := os.path.abspath(path), ("", b""))
-    file = getattr(sys.modules.get(name), "__file__", None)
-    return text if file and os.path.abspath(file) == path else None
-
-
 def _record(module: str, path: str | None) -> None:
     if path and is_own_file(module, path):
         with contextlib.suppress(OSError), open(path, "rb") as file:

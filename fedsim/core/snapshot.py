@@ -7,6 +7,7 @@ processes of the runs, which import from it. Modules keep their paths, and no fi
 from __future__ import annotations
 
 import ast
+import builtins
 import contextlib
 import hashlib
 import linecache
@@ -23,7 +24,7 @@ from types import CodeType, ModuleType
 
 from typing_extensions import override
 
-from fedsim.core.import_record import TEXTS, Recorder, imported_text, is_own_file
+from fedsim.core.import_record import TEXTS, Recorder, is_own_file
 
 
 @dataclass
@@ -55,6 +56,25 @@ def _statements_sha256(text: bytes) -> str:
     except (SyntaxError, ValueError, RecursionError):  # then every byte counts
         pass
     return hashlib.sha256(text).hexdigest()
+
+
+def imported_text(path: str) -> bytes | None:
+    """Return the text of a file as its loaded module has it; None if no such module is loaded."""
+    name, _ = TEXTS.get(path := os.path.abspath(path), ("", b""))
+    file = getattr(sys.modules.get(name), "__file__", None)
+    if not file or os.path.abspath(file) != path:
+        return None
+    if _is_autoreloaded(name, file):
+        TEXTS[path] = name, Path(path).read_bytes()
+    return TEXTS[path][1]
+
+
+def _is_autoreloaded(module: str, file: str) -> bool:
+    """Return whether IPython's ``%autoreload`` has applied the present file. It patches functions without an import."""
+    with contextlib.suppress(AttributeError, KeyError, OSError):  # there is no IPython, or no such extension
+        reloader = vars(builtins)["get_ipython"]().magics_manager.registry["AutoreloadMagics"]._reloader
+        return bool(reloader.modules_mtimes[module] == os.stat(file).st_mtime and file not in reloader.failed)
+    return False
 
 
 @dataclass(eq=False)

@@ -11,8 +11,8 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 
 from fedsim.core.errors import warn_once
-from fedsim.core.import_record import TEXTS, imported_text
-from fedsim.core.snapshot import Snapshot, Source, current_snapshot, keeping, read_source
+from fedsim.core.import_record import TEXTS
+from fedsim.core.snapshot import Snapshot, Source, current_snapshot, imported_text, keeping, read_source
 from fedsim.runs.loading import print_warning
 from fedsim.runs.provenance.imported_files import files_of_module
 
