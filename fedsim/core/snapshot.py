@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import builtins
 import contextlib
+import glob
 import hashlib
 import linecache
 import os
@@ -24,7 +25,8 @@ from types import CodeType, ModuleType
 
 from typing_extensions import override
 
-from fedsim.core.import_record import TEXTS, Recorder, is_own_file
+from fedsim.core.import_record import TEXTS, Recorder
+from fedsim.core.introspection import is_fedsim, is_user_code
 
 
 @dataclass
@@ -56,6 +58,28 @@ def _statements_sha256(text: bytes) -> str:
     except (SyntaxError, ValueError, RecursionError):  # then every byte counts
         pass
     return hashlib.sha256(text).hexdigest()
+
+
+def _is_own_file(module: str, path: object) -> bool:
+    """Return whether a module with this path is Python source of the user."""
+    if not (isinstance(path, str) and path.endswith(".py")) or is_fedsim(module) or not is_user_code(path):
+        return False
+    depth = module.count(".") + (os.path.basename(path) == "__init__.py")
+    return not is_installed(module.partition(".")[0], os.path.abspath(os.path.join(path, *[os.pardir] * (depth + 1))))
+
+
+def is_installed(package: str, folder: str) -> bool:
+    """Return whether pip has put a top-level module or package into a folder, as ``pip install --target`` does."""
+    return package in _installed_in(folder)
+
+
+@lru_cache(maxsize=256)
+def _installed_in(folder: str) -> set[str]:
+    names = set()
+    for record in glob.glob(os.path.join(glob.escape(folder), "*.dist-info", "RECORD")):
+        with contextlib.suppress(OSError), open(record, encoding="utf-8", errors="replace") as file:
+            names |= {line.partition(",")[0].partition("/")[0].removesuffix(".py") for line in file}
+    return names
 
 
 def imported_text(path: str) -> bytes | None:
@@ -108,7 +132,7 @@ class Snapshot:
         spec = next(filter(None, specs), None)
         if spec is None or spec.origin is None:
             file = self._kept_file(name, path)
-        elif type(spec.loader) is SourceFileLoader and is_own_file(name, spec.origin):
+        elif type(spec.loader) is SourceFileLoader and _is_own_file(name, spec.origin):
             file = spec.origin
         else:
             file = None

@@ -42,7 +42,7 @@ def defined(cell=CELL, file="<cell 1>", name="Damped", **names):
 def sha256(cls):
     with with_classes({"strategy": cls}) as named:
         assert named == {"strategy": "Damped"}
-        return given_code().hashes["__main__.Damped"]
+        return given_code().definitions["__main__.Damped"].version.sha256
 
 
 def test_the_hash_follows_what_a_class_computes():

@@ -10,9 +10,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 
-from fedsim.core.import_record import is_installed
 from fedsim.core.introspection import is_fedsim, is_user_code
-from fedsim.core.snapshot import has_source, read_source
+from fedsim.core.snapshot import has_source, is_installed, read_source
 
 
 def imported_files(
