@@ -7,7 +7,7 @@ training, and cannot be bypassed in these ways.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
 from typing_extensions import override
@@ -23,14 +23,17 @@ from fedsim.strategy import Strategy
 
 READ = {"losses": "the losses that the server reads", "state": "the clients' state that the server reads"}
 
+OWN_START = "the start models of clients after tasks with transfer=False"
+
 _DP_SGD = "take privacy=examples, which adds noise in the local training"
 _DECLARE = "if the model does not use their tensors, set no_transfer_reason in the strategy's class"
 
 GAPS = {
     MESSAGES: f"fed.send and fed.exchange add no noise; send the numbers in the upload of a task, or {_DP_SGD}",
     UNSENT: f"they are published without noise; dispatch with transfer=True, or {_DP_SGD}; {_DECLARE}",
+    OWN_START: f"only the change of such a model gets noise; {_DP_SGD}; {_DECLARE}",
     READ["losses"]: "they get no noise; send them in the upload of a task",
-    READ["state"]: "it gets no noise; send it in the upload of a task, or read it only in metrics, views or own_models",
+    READ["state"]: "it gets no noise; send it in the upload of a task, or keep it out of the global model",
 }
 """What a run may find that its epsilon does not cover, with the reason and the remedy."""
 
@@ -48,6 +51,8 @@ class Bypasses(Account):
         """The keys of ``GAPS`` that the run has found."""
         self.missed: list[str] = []
         """The entry ``BYPASSED`` of the summary."""
+        self.evaluates_state = False
+        """Whether the clients' state was read for an evaluation."""
 
     @classmethod
     @override
@@ -61,6 +66,14 @@ class Bypasses(Account):
     def on_local_result(self, sim: AccountedRun, task: LiveTask) -> None:
         if sim.channel.accountant is not None:
             self.without_noise.add(task.client)
+
+    @override
+    def on_tasks_start(self, sim: AccountedRun, tasks: Sequence[LiveTask]) -> None:
+        if not self.without_noise or OWN_START in self.not_covered:
+            return
+        uploading = (task for task in tasks if task.arguments.transfer and task.start_model is not None)
+        if any(task.client in self.without_noise for task in uploading) and not _declares_unsent_results(sim.strategy):
+            self._note_gap(sim, OWN_START)
 
     @override
     def on_transfer_start(self, sim: AccountedRun, transfer: Transfer) -> None:
@@ -97,9 +110,15 @@ class Bypasses(Account):
     def on_direct_read(self, sim: AccountedRun, what: str) -> None:
         if sim.queue.is_in_instant:  # evaluations and observers run between the instants
             self._note_gap(sim, READ[what])
+        elif what == "state":
+            self.evaluates_state = True
 
     @override
     def on_run_end(self, sim: AccountedRun) -> None:
+        # The view "global" is more than an evaluation: the run saves it as its model.
+        may_leak = sim.stopped and self.evaluates_state and _hides_clients(sim)
+        if may_leak and sim.evaluation.global_model() is not sim.saved_model:
+            self._note_gap(sim, READ["state"])
         channel = sim.channel
         has_sent = channel.peer_copies is not None or any(sim.bytes_moved())
         if sim.stopped and sim.version and channel.compression.active and not has_sent:

@@ -101,6 +101,40 @@ def test_a_codec_for_downloads_misses_what_clients_receive(way, is_missed, caplo
     assert bool(said(run_of(way, compression=TopK(0.2, direction="down")), caplog)) == is_missed
 
 
+class Detour(fedsim.Asynchronous):
+    """Each client trains alone, and then uploads the change of this model."""
+
+    def start(self, fed):
+        self.alone = {}
+
+    def schedule(self, fed):
+        for client in fed.idle().tolist():
+            fed.dispatch([client], start=self.alone.get(client), transfer=client in self.alone)
+
+    def on_reply(self, fed, reply):
+        if reply.client in self.alone:
+            fed.publish(self.alone.pop(reply.client) + reply["delta"], used=[reply])
+        else:
+            self.alone[reply.client] = fed.model + reply["delta"]
+            fed.reject(reply, "local")
+
+
+def test_an_upload_that_starts_from_a_result_without_noise_is_a_gap(caplog):
+    (gap,) = said(simulate(Detour(), **SETTINGS["client noise"]), caplog)
+    assert "start models" in gap
+
+
+@pytest.mark.parametrize("view", ["global", "mean"])
+def test_the_clients_state_is_a_gap_in_the_saved_view_only(view, caplog):
+    class Viewing(FedAvg):
+        def views(self, fed):
+            kept = list(fed.client_states("own").values()) or [fed.model]
+            return {"global": fed.model, view: torch.stack(kept).mean(0)}
+
+    run = simulate(Viewing(fedsim.LocalSGD(steps=1, keep_model=True), "uniform"), **SETTINGS["client noise"])
+    assert bool(said(run, caplog)) == (view == "global")
+
+
 class Apart(fedsim.Peers):
     def mix(self, fed, models):
         self.complete(fed, models)
