@@ -17,11 +17,17 @@ from fedsim.core.introspection import is_fedsim, is_user_code
 TEXTS: dict[str, tuple[str, bytes]] = {}
 """The module's name and its text at the latest import, by the absolute path of the file."""
 
+RELOADED: set[str] = set()
+"""The names of the modules that the program has imported again after an edit."""
+
 
 def _record(module: str, path: object) -> None:
     if isinstance(path, str) and path.endswith(".py") and not is_fedsim(module) and is_user_code(path):
         with contextlib.suppress(OSError), open(path, "rb") as file:
-            TEXTS[os.path.abspath(path)] = module, file.read()
+            path, entry = os.path.abspath(path), (module, file.read())
+            if TEXTS.get(path, entry) != entry:
+                RELOADED.add(module)
+            TEXTS[path] = entry
 
 
 class Recorder:

@@ -88,12 +88,12 @@ def imported_text(path: str) -> bytes | None:
     file = getattr(sys.modules.get(name), "__file__", None)
     if not file or os.path.abspath(file) != path:
         return None
-    if _is_autoreloaded(name, file):
+    if is_autoreloaded(name, file):
         TEXTS[path] = name, Path(path).read_bytes()
     return TEXTS[path][1]
 
 
-def _is_autoreloaded(module: str, file: str) -> bool:
+def is_autoreloaded(module: str, file: str) -> bool:
     """Return whether IPython's ``%autoreload`` has applied the present file. It patches functions without an import."""
     with contextlib.suppress(AttributeError, KeyError, OSError):  # there is no IPython, or no such extension
         reloader = vars(builtins)["get_ipython"]().magics_manager.registry["AutoreloadMagics"]._reloader
@@ -185,7 +185,9 @@ def has_source(path: str) -> bool:
     if os.path.isfile(path):
         return True
     snapshot = current_snapshot()
-    return snapshot is not None and os.path.abspath(path) in snapshot.files
+    if snapshot is None:
+        return False
+    return os.path.abspath(path) in snapshot.files or (snapshot.as_imported and imported_text(path) is not None)
 
 
 @contextlib.contextmanager

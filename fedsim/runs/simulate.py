@@ -390,7 +390,7 @@ def identity_of(
     With ``initial``, it includes the hash of the initial model.
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
-    warn_of_stale_run()
+    warn_of_stale_run(objects_of(sim))
     identity |= device_traits(sim)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 

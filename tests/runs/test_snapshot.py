@@ -15,6 +15,7 @@ import fedsim
 from fedsim.configuration.constructors import locate
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.snapshot import Snapshot, Source, adopt_snapshot, current_snapshot, keeping
+from fedsim.runs.provenance.identity import own_code
 from fedsim.runs.provenance.imported_files import files_of_module
 from fedsim.runs.provenance.stale_modules import one_version
 from fedsim.studies.classes import with_classes
@@ -148,6 +149,26 @@ def test_a_run_in_the_program_records_the_version_that_it_has_imported(caplog):
     Path("kept_rate.py").write_text("RATE = 0.25\n")
     assert code() == before
     assert "importlib.reload(kept_rate)" in caplog.text
+
+
+def test_a_run_warns_of_a_class_from_before_a_reload(caplog):
+    module = importlib.import_module("kept_method")
+    first = module.Ours
+    Path("kept_method.py").write_text(METHOD.replace("rate=RATE", "rate=2"))
+    importlib.reload(module)
+    for given, is_earlier in (module.Ours, False), (first, True):
+        fedsim.simulate(given(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1))
+        assert ("from kept_method import Ours" in caplog.text) == is_earlier
+
+
+def test_a_loaded_module_may_have_lost_its_file():
+    module = importlib.import_module("kept_method")
+    Path("kept_rate.py").rename("kept_value.py")
+    Path("kept_method.py").write_text(METHOD.replace("kept_rate", "kept_value"))
+    importlib.invalidate_caches()
+    importlib.reload(module)
+    with one_version():
+        assert {"kept_rate.py", "kept_value.py"} & own_code({}, [module.Ours()]).keys() == {"kept_value.py"}
 
 
 EDITING = """

@@ -25,7 +25,7 @@ import numpy as np
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
-from fedsim.core.snapshot import read_source
+from fedsim.core.snapshot import has_source, read_source
 from fedsim.runs.provenance.imported_files import file_name, imported_files
 from fedsim.runs.provenance.stored_files import CodeVersion
 
@@ -247,7 +247,7 @@ def _data_of(value: Any) -> tuple[Any, ...]:
 def _user_files(module: ModuleType) -> list[bytes]:
     """Return the content of a user's module and of the files that it imports; nothing for libraries and fedsim."""
     file = getattr(module, "__file__", None) or ""
-    if not file.endswith(".py") or not is_users(module):
+    if not file.endswith(".py") or not is_users(module) or not has_source(file):
         return []
     path = Path(file)
     name = file_name(module.__name__, path)

@@ -30,7 +30,7 @@ from fedsim.core.descriptions import CONVERTED, ordinary, readable_items
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.introspection import is_fedsim, is_user_code, is_users, modules_of, signature
 from fedsim.core.process import arithmetic
-from fedsim.core.snapshot import current_snapshot, read_source
+from fedsim.core.snapshot import current_snapshot, has_source, read_source
 from fedsim.data.dataset import Dataset
 from fedsim.legacy.hashes import without_later_groups, without_later_settings
 from fedsim.legacy.migrations import FORMAT
@@ -409,7 +409,7 @@ def _source_files(parts: Iterable[Any]) -> dict[str, Path]:
     tried: set[tuple[str, str]] = set()
     for name in modules_of(parts):
         path = Path(getattr(sys.modules.get(name), "__file__", None) or "")
-        if is_fedsim(name) or path.suffix != ".py":
+        if is_fedsim(name) or path.suffix != ".py" or not has_source(str(path)):  # its file may have been renamed
             continue
         file = file_name(name, path)
         found = {file: path, **imported_files(file, path, tried, anywhere=True)} | found

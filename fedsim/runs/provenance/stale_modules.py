@@ -5,15 +5,24 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from types import FunctionType, ModuleType
 
 from fedsim.core.errors import warn_once
-from fedsim.core.import_record import TEXTS
-from fedsim.core.snapshot import Snapshot, Source, current_snapshot, imported_text, keeping, read_source
-from fedsim.runs.loading import print_warning
+from fedsim.core.import_record import RELOADED, TEXTS
+from fedsim.core.snapshot import (
+    Snapshot,
+    Source,
+    current_snapshot,
+    imported_text,
+    is_autoreloaded,
+    keeping,
+    read_source,
+)
+from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.imported_files import files_of_module
 
 __all__: list[str] = []
@@ -26,11 +35,19 @@ def _is_stale(path: str, present: Source) -> bool:
     return Source(imported).statements != present.statements
 
 
+def _saved_at(path: str) -> str:
+    """Return the time of a file's edit. With it, each edit gets its own warning."""
+    with contextlib.suppress(OSError):
+        return time.strftime(" (saved at %H:%M:%S)", time.localtime(os.stat(path).st_mtime))
+    return ""
+
+
 def _stale_text(path: str, consequence: str) -> str:
     module = TEXTS[os.path.abspath(path)][0]
     return (
-        f"{os.path.basename(path)} has changed since your program imported it, and {consequence}; call "
-        f"importlib.reload({module}), also for the modules that import it, and run your imports and definitions again"
+        f"{os.path.basename(path)} has changed since your program imported it{_saved_at(path)}, and {consequence}; "
+        f"call importlib.reload({module}), also for the modules that import it, and run your imports and definitions "
+        "again"
     )
 
 
@@ -41,26 +58,39 @@ def warn_of_stale_modules(modules: Iterable[str]) -> None:
             print_warning(_stale_text(path, "the runs use the present file"))
 
 
-def warn_if_replaced(definition: type | FunctionType) -> None:
+def warn_if_replaced(definition: object, warn: Warn = print_warning) -> None:
     """Warn of a class or function whose module was reloaded, so that the program still has the earlier definition."""
-    module, name = definition.__module__, definition.__qualname__
-    present = getattr(sys.modules.get(module), name, definition)
+    if not isinstance(definition, type | FunctionType) or definition.__module__ not in RELOADED:
+        return
+    name, module = definition.__qualname__, sys.modules.get(definition.__module__)
+    present = getattr(module, name, definition)
     is_namesake = getattr(present, "__qualname__", None) == name and not hasattr(present, "__wrapped__")
-    if module != "__main__" and present is not definition and is_namesake:
-        print_warning(
-            f"{name}: is from before {module} was reloaded, and the runs use this earlier version; run "
-            f"`from {module} import {name}` again"
+    if (
+        module
+        and present is not definition
+        and is_namesake
+        and not is_autoreloaded(module.__name__, str(module.__file__))
+    ):
+        warn(
+            f"{name}: is from before {module.__name__} was reloaded{_saved_at(str(module.__file__))}, and this earlier "
+            f"version is used; run `from {module.__name__} import {name}` again, or reload the module that does so"
         )
 
 
-def warn_of_stale_run() -> None:
-    """Warn of each file whose loaded module a run in the user's own process uses, and which has changed since."""
+def warn_of_stale_run(parts: Iterable[object]) -> None:
+    """Warn if a run in the user's own process, which has these parts, uses earlier code than that of her files."""
     snapshot = current_snapshot()
-    if snapshot is not None and snapshot.as_imported:
-        for path in list(snapshot.files):
-            with contextlib.suppress(OSError):  # a deleted file cannot be reloaded
-                if _is_stale(path, Source(Path(path).read_bytes())):
-                    warn_once(_stale_text(path, "this run uses the imported version"))
+    if snapshot is None or not snapshot.as_imported:
+        return
+    used = [*map(type, parts)]
+    for path in list(snapshot.files):
+        with contextlib.suppress(OSError):  # a deleted file cannot be reloaded
+            if _is_stale(path, Source(Path(path).read_bytes())):
+                warn_once(_stale_text(path, "this run uses the imported version"))
+        if RELOADED and imported_text(path) is not None:
+            used += vars(sys.modules[TEXTS[path][0]]).values()  # with what it has imported from a reloaded module
+    for each in used:
+        warn_if_replaced(each, warn_once)
 
 
 class _Reimports:
