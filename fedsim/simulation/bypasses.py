@@ -8,7 +8,7 @@ training, and cannot be bypassed in these ways.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from typing_extensions import override
 
@@ -17,6 +17,7 @@ from fedsim.core.gaps import BYPASSED, MESSAGES, UNSENT
 from fedsim.core.shortcuts import ending_override
 from fedsim.federation import SERVER
 from fedsim.simulation.accounts import Account, AccountedRun
+from fedsim.simulation.engine import Simulation
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.tasks import LiveTask
 from fedsim.strategy import Strategy
@@ -117,7 +118,7 @@ class Bypasses(Account):
     def on_run_end(self, sim: AccountedRun) -> None:
         # The view "global" is more than an evaluation: the run saves it as its model.
         may_leak = sim.stopped and self.evaluates_state and _hides_clients(sim)
-        if may_leak and sim.evaluation.global_model() is not sim.saved_model:
+        if may_leak and cast(Simulation, sim).evaluation.global_model() is not sim.saved_model:
             self._note_gap(sim, READ["state"])
         channel = sim.channel
         has_sent = channel.peer_copies is not None or any(sim.bytes_moved())
