@@ -130,7 +130,7 @@ class Snapshot:
             return None
         specs = (each.find_spec(name, path, target) for each in finders if hasattr(each, "find_spec"))
         spec = next(filter(None, specs), None)
-        if spec is None or spec.origin is None:
+        if spec is None or spec.loader is None:  # the second is a folder without __init__.py
             file = self._kept_file(name, path)
         elif type(spec.loader) is SourceFileLoader and _is_own_file(name, spec.origin):
             file = spec.origin

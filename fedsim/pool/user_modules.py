@@ -18,6 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.snapshot import has_source, read_source
 from fedsim.pool.transport import OF_THE_PROCESS, Parts, pack_with_code, unpack_with_code, user_modules
 
 __all__: list[str] = []
@@ -86,8 +87,8 @@ class DriversModules(MetaPathFinder, Loader):
     def _missing(self, module: ModuleType, unsent: list[str], own_lookup: Any, name: str) -> Any:
         if name in unsent:
             sent, file = dict(vars(module)), Path(str(module.__file__))
-            if file.is_file():
-                exec(compile(file.read_bytes(), file, "exec", dont_inherit=True), vars(module))
+            if has_source(str(file)):
+                exec(compile(read_source(file).text, file, "exec", dont_inherit=True), vars(module))
                 vars(module).update(sent)
             if vars(module).get(name) is None:  # the script has made it, or the file is on another machine
                 text = f"pool=ray: {module.__name__}.{name} cannot be sent to workers; create it in a function"

@@ -15,6 +15,7 @@ import fedsim
 from fedsim.configuration.constructors import locate
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.snapshot import Snapshot, Source, adopt_snapshot, current_snapshot, keeping
+from fedsim.pool.user_modules import DriversModules, pack_module
 from fedsim.runs.provenance.identity import own_code
 from fedsim.runs.provenance.imported_files import files_of_module
 from fedsim.runs.provenance.stale_modules import one_version
@@ -79,6 +80,17 @@ def test_a_run_imports_the_files_of_the_start_with_their_paths_and_lines(tmp_pat
     frame = traceback.extract_tb(raised.tb)[-1]
     assert frame.filename == late.__file__ == str(tmp_path / "kept_parts/late.py")
     assert frame.line == "return 1 / 0"
+
+
+def test_a_worker_prefers_the_drivers_module_to_the_kept_file(monkeypatch):
+    importlib.import_module("kept_rate").RATE = 3
+    packed = pack_module("kept_rate")
+    del sys.modules["kept_rate"]
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    DriversModules({"kept_rate"}).received["kept_rate"] = packed
+    with one_version():
+        files_of_module("kept_method")
+        assert importlib.import_module("kept_rate").RATE == 3
 
 
 def test_a_library_in_a_folder_of_its_own_is_not_the_users(monkeypatch):
