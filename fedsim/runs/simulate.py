@@ -22,7 +22,6 @@ from fedsim.core.budget import MemoryBudget
 from fedsim.core.checks import check_int, check_path, without_omegaconf
 from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, SimulationError
-from fedsim.core.process import SignalHandler
 from fedsim.core.repeats import run_warnings
 from fedsim.devices import System
 from fedsim.pool import InlinePool, Pool
@@ -47,6 +46,7 @@ from fedsim.runs.provenance.stale_modules import warn_of_stale_run
 from fedsim.runs.provenance.traits import traits_of
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run
+from fedsim.runs.run_signals import RunSignals
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory, check_free
 from fedsim.runs.storage.pause import PausedError
@@ -146,8 +146,8 @@ def simulate(
             complete.
         allow_changes: resume although code or versions of libraries have changed.
         checkpoint: how often the run is saved to ``out``; usually every 60 s. A run that receives SIGINT, SIGTERM or
-            SIGHUP is saved before it stops; so it is after SIGUSR1, SIGUSR2 and SIGXCPU, unless the program has its own
-            handler. Its ``client_gigabytes`` limits the memory for the state of clients, also without ``out``.
+            SIGHUP is saved before it stops; so it is after SIGUSR1, SIGUSR2 and SIGXCPU, for which the program's own
+            handler decides, if any. ``client_gigabytes`` limits the memory for client state, also without ``out``.
         config: content of ``config.yaml``; default: the settings of all parts.
         choices: names of the parts for the manifest, such as ``{"strategy": "fedavg"}``; default: class names.
         observer: a function that is called with the simulation after each instant, which is all events of the same
@@ -355,15 +355,13 @@ def run_recorded(
             raise PoolLostError(sim.pool.why_no_workers)
 
     pool_checks = [] if type(sim.pool) is InlinePool else [check_pool]  # this class has no workers to lose
-    # After a signal, the run is saved at the end of the instant. But a server program, such as a Flower app, may wait
-    # forever and never reach this end. A run without a directory cannot be saved, so a signal stops it at once.
-    signals = SignalHandler(lambda: isinstance(sim.strategy, ServerProgram) and sim.strategy.interruptible)
+    signals = RunSignals(sim, recorder)
     handles = contextlib.nullcontext() if observer is None else handing_out(sim)
-    with sim._attached(), handles, signals if recorder.directory is not None else contextlib.nullcontext() as handler:
+    with signals.handled(), sim._attached(), handles:
         summary = None
         try:
             with watching_gpu(sim):
-                sim.run(observers if handler is None else [*observers, handler.check, *pool_checks])
+                sim.run(observers if recorder.directory is None else [*observers, signals.check, *pool_checks])
             run = recorder.finish(sim, sim.pool.description())
             summary = run.summary
             return run
@@ -375,7 +373,10 @@ def run_recorded(
             other_pool = " pool=inline" if sim.clock == "virtual" else ""
             raise SimulationError(recorder.interrupt(sim, f"{error}: stopped", other_pool)) from None
         except BaseException as error:
-            recorder.fail(sim, error)
+            if error is signals.foreign.error:
+                recorder.interrupt(sim, saves=isinstance(sim.strategy, ServerProgram))
+            else:
+                recorder.fail(sim, error)
             raise
         finally:
             tracking.end(sim, summary)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import io
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
 
 from hydra.core.plugins import Plugins
-from hydra.core.utils import JobReturn, JobStatus
 from hydra.types import HydraContext, RunMode
 from omegaconf import open_dict
 
@@ -27,12 +25,12 @@ from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import TUNING
 from fedsim.sweeps.checks import MemberChecks, print_alike_once
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings, runs_here
-from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.loader import MemberLoader
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.other_launchers import wrapping_launchers
 from fedsim.sweeps.other_seeds import OtherSeeds
 
 
@@ -90,7 +88,7 @@ class Launch:
         members = [
             [*each.overrides, f"hydra.sweep.subdir={quoted(paths[each.name].name, literally=True)}"] for each in runs
         ]
-        with initialized_hydra() as hydra, without_main_script():
+        with initialized_hydra() as hydra, without_main_script(), wrapping_launchers():
             context = HydraContext(MemberLoader(hydra.config_loader, runner), Callbacks(config))
             launcher = Plugins.instance().instantiate_launcher(context, runner, config)
             if isinstance(launcher, ProcessLauncher):
@@ -98,19 +96,7 @@ class Launch:
                 if self.plan is not None:
                     launcher.composer = self.plan.composer
                     launcher.seeds = OtherSeeds(self.plan.checked)
-            for run, result in zip(runs, launcher.launch(members, initial_job_idx=0), strict=False):
-                if result.status is JobStatus.FAILED:  # fedsim's launcher has printed its errors
-                    words = [*self.overrides, *run.overrides]
-                    report_failure(paths[run.name], Failure.of(_error_of(result)), words, run.choices["pool"])
-
-
-def _error_of(result: JobReturn) -> BaseException:
-    """Return the error of a failed job. Hydra only raises it, after it has printed the job's overrides."""
-    try:
-        with contextlib.redirect_stderr(io.StringIO()):
-            raise result.return_value
-    except BaseException as error:
-        return error
+            launcher.launch(members, initial_job_idx=0)
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ from fedsim.studies.launch import complete_runs, folders_of
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.run_cache import RunCache
 from fedsim.sweeps.outdated import describe
+from fedsim.sweeps.stops import Stop, StoppedError
 
 Launcher = Callable[..., None]
 """Makes runs in a folder, with the arguments of :meth:`fedsim.studies.launch.Launch.__call__`."""
@@ -30,6 +31,8 @@ class StageRuns:
         self.folder = folder
         self.failed: dict[str, str] = {}
         """The runs that have failed, as paths within the study's folder, by the names of their folders."""
+        self.left: dict[Path, Stop] = {}
+        """The stopped runs that only a node with another processor can continue, by folder."""
         self._columns = _index_columns(plan)
         self._launch = launch
         self._warn = warn
@@ -41,7 +44,7 @@ class StageRuns:
     def complete(self, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         """Make runs to the end of their budget, and return the complete ones by name."""
         if distinct := self._prepared(runs):
-            self._launch(distinct, self.folder, self._columns)
+            self._make(distinct)
         return self._noted(runs, complete_runs(distinct, self.folder))
 
     def until(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
@@ -49,13 +52,17 @@ class StageRuns:
         distinct = self._prepared(runs)
         reached = self._at(pause, [each for each in distinct if not each.config["overwrite"]])
         if missing := [each for each in distinct if each.name not in reached]:
-            self._launch(missing, self.folder, self._columns, pause=pause)
+            self._make(missing, pause=pause)
             reached = self._at(pause, distinct)
         return self._noted(runs, reached)
 
     def path_of(self, run: PlannedRun) -> Path:
         """Return the folder of a run that this object has been given."""
         return self.folder / self._placed[run.name].name
+
+    def has_left(self, runs: Sequence[PlannedRun]) -> bool:
+        """Return whether one of some runs is in :attr:`left`."""
+        return any(each.name in self._placed and self.path_of(each) in self.left for each in runs)
 
     def mark_pruned(self, runs: Sequence[PlannedRun]) -> None:
         """Record that paused runs need not go on. If one goes on nevertheless, it loses the mark."""
@@ -88,6 +95,15 @@ class StageRuns:
                 "to repeat all runs, add overwrite=true"
             )
 
+    def _make(self, runs: Sequence[PlannedRun], **options: Pause) -> None:
+        """Launch runs. After a signal or a full disk the study ends, because it must not submit further jobs."""
+        try:
+            self._launch(runs, self.folder, self._columns, **options)
+        except StoppedError as error:
+            self.left |= error.stops
+            if not all(each.needs_processor for each in error.stops.values()):
+                raise StoppedError(self.left, self.folder.parent) from None
+
     def _prepared(self, runs: Sequence[PlannedRun]) -> list[PlannedRun]:
         """Return the runs to launch, with the names of their folders. Equal runs of two methods share one."""
         launched = {each.name for each in self._placed.values()}
@@ -113,7 +129,8 @@ class StageRuns:
         """Record results and failures, and return the results by the planned names."""
         self._results |= by_folder
         names = {each.name: self._placed[each.name].name for each in runs}
-        self.failed |= {name: f"{self.folder.name}/{name}" for name in names.values() if name not in by_folder}
+        lost = [name for name in names.values() if name not in by_folder and self.folder / name not in self.left]
+        self.failed |= {name: f"{self.folder.name}/{name}" for name in lost}
         return {planned: by_folder[name] for planned, name in names.items() if name in by_folder}
 
 

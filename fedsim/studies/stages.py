@@ -24,6 +24,7 @@ from fedsim.studies.stage_runs import Launcher as Launcher
 from fedsim.studies.stage_runs import StageRuns
 from fedsim.studies.study import in_fold
 from fedsim.studies.tuning import Tuning
+from fedsim.sweeps.stops import Stop, StoppedError
 
 
 class Stages:
@@ -54,7 +55,7 @@ class Stages:
         """Make all runs that are not complete, and return the result.
 
         Raises:
-            FedsimError: if no method has a complete run.
+            FedsimError: if no method has a complete run, or stopped runs remain.
         """
         by = default_criterion(self.study, self.folder, self.plan.rerun)
         self.study = with_criterion(self.study, by)
@@ -81,7 +82,7 @@ class Stages:
                 if name in choices and (best := choices[name].best) is not None:
                     chosen[name] = dict(best.values)
         record.write(self.folder)  # a study that is stopped may have results, too
-        groups = self._final_runs(chosen, self._runs_of(FINAL, cache))
+        groups = self._final_runs(chosen, self._runs_of(FINAL, cache), tuning_runs.left)
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
         cases = [
@@ -113,14 +114,22 @@ class Stages:
     def _runs_of(self, stage: str, cache: RunCache) -> StageRuns:
         return StageRuns(self.plan, self.folder / stage, self.launch, self._warn, cache)
 
-    def _final_runs(self, chosen: Mapping[str, Mapping[str, Any]], stage: StageRuns) -> dict[str, list[Run]]:
-        """Run the chosen settings with the final seeds, and return the complete runs by the name of the method."""
+    def _final_runs(
+        self, chosen: Mapping[str, Mapping[str, Any]], stage: StageRuns, left: Mapping[Path, Stop]
+    ) -> dict[str, list[Run]]:
+        """Run the chosen settings with the final seeds, and return the complete runs by the name of the method.
+
+        Raises:
+            StoppedError: if stopped runs remain, also those that the tuning has ``left``.
+        """
         study, planned = self.study, dict[str, list[PlannedRun]]()
         for method in self.plan.methods:
             for fold in self.plan.folds[method.name]:
                 if (point := chosen.get(in_fold(method.name, fold), chosen.get(method.name))) is not None:
                     planned.setdefault(method.name, []).extend(self.plan.runs(method, point, study.seeds, fold))
         complete = stage.complete([run for runs in planned.values() for run in runs])
+        if left or stage.left:
+            raise StoppedError({**left, **stage.left}, self.folder)
         stage.warn_of_other_code()
         self.failed += stage.failed.values()
         scenarios = {case.label: case.scenario for case, _ in self.plan.cases}

@@ -31,7 +31,7 @@ def sweep(
     """Run all combinations of some settings in parallel processes, and return the complete runs, with their tables.
 
     Runs that are complete in the folder ``out`` are kept, and stopped ones continue. Failed runs are named in a
-    warning. With a launcher other than fedsim's, the result has all complete runs of the folder.
+    warning. With a launcher other than fedsim's and no failure, the result has all complete runs of the folder.
 
     Args:
         settings: words as for ``fedsim run -m``, such as ``"seed=0,1"``, or mappings such as
@@ -45,6 +45,7 @@ def sweep(
 
     Raises:
         ConfigError: before any run starts, if one of them cannot run.
+        FedsimError: if stopped runs remain, as after a full disk or a cancelled job.
         Interrupted: after a signal, when all runs have saved their state.
     """
     for each in settings:

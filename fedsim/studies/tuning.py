@@ -39,7 +39,7 @@ class Tuning:
         """By the label of each case that has results."""
 
     def run(self) -> dict[str, Choice]:
-        """Make all runs, and return the choice of each search by its name.
+        """Make all runs, and return the choice of each search by its name. One with a stopped run makes none.
 
         Raises:
             FedsimError: if all runs have failed.
@@ -54,7 +54,8 @@ class Tuning:
         while trials := [trial for each in self._searches for trial in each.open_trials()]:
             self._complete(trials)
         self._runs.warn_of_other_code()
-        if not any(trial.result and trial.result.runs for each in self._searches for trial in each.trials):
+        has_results = any(trial.result and trial.result.runs for each in self._searches for trial in each.trials)
+        if not (has_results or self._runs.left):
             raise FedsimError(f"{self._runs.folder}: all runs have failed")
         choices: dict[str, Choice] = {}
         for name in dict.fromkeys(each.method.name for each in self._searches if each.method.case in self._criteria):
@@ -69,6 +70,9 @@ class Tuning:
             return
         trials = [trial for each in searches for trial in each.prunable_trials()]
         paused = self._runs.until(Pause(PAUSE_SHARE, self._study.tuning_metric or self._study.metric), _planned(trials))
+        self._drop_stopped()
+        searches = [each for each in searches if each in self._searches]
+        trials = [trial for each in searches for trial in each.prunable_trials()]
         for trial in trials:
             trial.at_pause = trial.candidate(paused)
             if trial.at_pause.failed:  # it cannot be chosen, so its other seeds need not go on
@@ -90,6 +94,7 @@ class Tuning:
     def _complete(self, trials: Sequence[Trial]) -> None:
         """Give trials the whole budget, and let their searches open the next ones."""
         complete = self._runs.complete(_planned(trials))
+        self._drop_stopped()
         for case in self._cases:
             searches = [each for each in self._of(case) if each.open_trials()]
             for trial in (trial for each in searches for trial in each.open_trials()):
@@ -100,6 +105,10 @@ class Tuning:
             if case.label in self._criteria:
                 for search in searches:
                     search.advance(self._criteria[case.label])
+
+    def _drop_stopped(self) -> None:
+        """Give up the searches that have a stopped run, because each of their decisions needs its result."""
+        self._searches = [each for each in self._searches if not self._runs.has_left(_planned(each.trials))]
 
     def _of(self, case: Case) -> list[Search]:
         return [each for each in self._searches if each.method.case == case.label]

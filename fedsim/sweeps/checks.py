@@ -22,6 +22,7 @@ from fedsim.simulation.program import ServerProgram
 from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
 from fedsim.sweeps.outdated import Redo, is_written, readable_runs, runs_once_at
+from fedsim.sweeps.stops import OtherProcessorError, Stop
 
 
 class MemberChecks(Inputs):
@@ -35,6 +36,8 @@ class MemberChecks(Inputs):
         super().__init__()
         self.runs_here = runs_here
         self._kinds: dict[str, Allowance | None] = {}
+        self.left: dict[Path, Stop] = {}
+        """The stopped runs that this machine cannot resume. Their action is ``WAIT``."""
 
     def check(self, assembly: Assembly, resumed: Path | None = None) -> Allowance | None:
         """Prepare a member as its run will. Its parts cannot be used for a run afterwards.
@@ -96,7 +99,10 @@ class MemberChecks(Inputs):
             self.of(assembly.config, assembly.choices)  # the command keeps these files before its first run starts
         action = Action.START
         if path is not None:
-            action = next_action(assembly, path, runner.allow_changes, data, warn, runner.offers_redo)
+            try:
+                action = next_action(assembly, path, runner.allow_changes, data, warn, runner.offers_redo)
+            except OtherProcessorError as error:
+                action, self.left[path] = Action.WAIT, error.stop
         if whole and action not in (Action.SKIP, Action.WAIT):
             try:
                 self.check(assembly, path if action is Action.RESUME else None)

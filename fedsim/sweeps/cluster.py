@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import ConfigError, FedsimError, PoolLostError, error_text
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted, PoolLostError, error_text
 from fedsim.core.files import read_yaml, shown, yaml_text
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.process.threads import limit_threads
@@ -41,6 +41,7 @@ from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.inputs import THE_DATA, Inputs
 from fedsim.sweeps.members import Action, next_action
+from fedsim.sweeps.stops import Stop, StoppedError
 
 __all__: list[str] = []
 
@@ -100,6 +101,7 @@ def run_on_cluster(
     Raises:
         ConfigError: if the cluster gets no node for a run in time.
         PoolLostError: if the cluster's head is gone.
+        StoppedError: at the end, if a signal or a full disk has stopped a run on its node.
     """
     ray, waiting, failed = import_ray(), deque(runs), []
     nodes = {gpus: NodeWait(ray, gpus) for gpus in {run.gpus for run in runs}}
@@ -109,6 +111,7 @@ def run_on_cluster(
     surroundings = os.getcwd(), given_code(), process_settings(), inputs.readings
     head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
     running: dict[Any, ClusterRun] = {}
+    stops: dict[Path, Stop] = {}
     began, status = time.monotonic(), f"0 of {len(runs)} ended"
     with LiveProgress(index.folder.name) as progress:
         try:
@@ -140,7 +143,10 @@ def run_on_cluster(
                     print_for_a_run(text, topic, verbose)
                 run = running.pop(done[0])
                 nodes[run.gpus].restart()
-                if not _receive(result, run, inputs):
+                if isinstance(result, Failure) and result.stop:
+                    index.set(run.path.name, status="stopped")
+                    stops[run.path] = result.stop
+                elif not _receive(result, run, inputs):
                     index.set(run.path.name, status="failed")
                     failed.append(run)
                 else:
@@ -156,6 +162,8 @@ def run_on_cluster(
             index.write()
             for each in running:
                 ray.cancel(each, force=True)
+    if stops:
+        raise StoppedError(stops, index.folder)
     return failed
 
 
@@ -221,6 +229,8 @@ def _run_on_node(
                 assembly.overwrite = not resume
             with contextlib.suppress(PausedError):
                 assembly.run(resume=resume)
+        except Interrupted:
+            return Failure("interrupted", stop=Stop("a signal on its node"))
         except Exception as error:  # user code may raise anything
             return Failure.of(error)
         return _read_files(out)

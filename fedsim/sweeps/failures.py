@@ -16,20 +16,27 @@ from fedsim.core.repeats import without_numbers
 from fedsim.runs import is_complete, print_warning
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps.repeating import print_repetition
+from fedsim.sweeps.stops import Stop, stop_behind
 
 __all__: list[str] = []
 
 
 class Failure(NamedTuple):
-    """The error of one run: its message, the frames that the terminal shows before it, and the whole traceback."""
+    """The error of one run: its message, the frames that the terminal shows before it, and the whole traceback.
+
+    With a ``stop``, such as a full disk, the run has not failed.
+    """
 
     message: str
     frames: str = ""
     whole: str = ""
+    stop: Stop | None = None
 
     @classmethod
     def of(cls, error: BaseException) -> Failure:
         """Describe an exception."""
+        if stop := stop_behind(error):
+            return cls(error_text(error), stop=stop)
         whole = "".join(traceback.format_exception(error))
         if isinstance(error, (FedsimError, MemoryError)):
             return cls(str(error) or error_text(error), user_traceback(error), whole)

@@ -40,6 +40,7 @@ from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.changes import setting_changes
 from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import (
+    PROCESSOR,
     data_identity,
     differences,
     identify,
@@ -57,6 +58,7 @@ from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method
 from fedsim.sweeps.outdated import Redo
 from fedsim.sweeps.script_values import lost_value, module_values
 from fedsim.sweeps.shared_data import with_shared_data
+from fedsim.sweeps.stops import OtherProcessorError
 
 if TYPE_CHECKING:
     from fedsim.runs.simulate import Observer
@@ -136,7 +138,8 @@ def next_action(
         offers_redo: whether messages may advise the flag ``--redo``.
 
     Raises:
-        ConfigError: if the folder has a run with other settings or data, or files that must not be replaced.
+        ConfigError: if the folder has a run with other settings or data, or files that must not be replaced. It is an
+            :class:`OtherProcessorError` if only the processor keeps a stopped run from being resumed.
     """
     while True:
         before = _progress_in(path)
@@ -202,6 +205,10 @@ def _action_for(
     if changed and pause_status(path):  # a pause must change no result, also on another kind of machine
         return Action.REPLACE
     if changed and not allow_changes:
+        if _only_processor_differs(old_manifest, with_files_of(old_manifest, identity)):
+            if not any(path.glob("checkpoint/checkpoint-*")):  # a resume would start from the beginning, too
+                return Action.REPLACE
+            raise OtherProcessorError(path, changed)
         raise ConfigError(
             f"{path}: code or versions have changed since it was started ({changed}); to continue it nevertheless, add "
             f"--allow-changes; to start it again, delete it{redo}"
@@ -210,6 +217,19 @@ def _action_for(
         warn(f"{path}: starts again, because {assembly.strategy.no_checkpoint_reason}")
         return Action.REPLACE
     return Action.RESUME
+
+
+def _only_processor_differs(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    """Return whether two identities differ only in the CPU or the model of the GPU, and the kernel that follows."""
+
+    def processor(identity: Mapping[str, Any]) -> list[Any]:
+        return [*map(identity.get, PROCESSOR), identity.get("execution", {}).get("gpu")]
+
+    def without_processor(identity: Mapping[str, Any]) -> dict[str, Any]:
+        execution = {**identity.get("execution", {}), "gpu": None, "kernel": None}
+        return {**identity, **dict.fromkeys(PROCESSOR), "execution": execution}
+
+    return processor(old) != processor(new) and not differences(without_processor(old), without_processor(new))
 
 
 def initial_entry(assembly: Assembly) -> dict[str, str]:
@@ -221,6 +241,13 @@ def initial_entry(assembly: Assembly) -> dict[str, str]:
         other.problem.given_encoding = assembly.problem.given_encoding
     other.prepare()
     return initial_identity(other.problem, starting_model(other.initial, other.problem))
+
+
+def member_folder(path: Path, hydra: Any, overwrite: bool) -> Path:
+    """Return the folder of a member, given the one that Hydra has named, and the section ``hydra`` of its settings."""
+    if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not overwrite:
+        return path.with_name(prefixed(method_prefix(path.parent, path.name, choice_names(hydra)), path.name))
+    return path
 
 
 WAIT_SECONDS = 1.0
@@ -294,12 +321,9 @@ class MemberRunner:
             The value of a search's objective; None in other sweeps.
         """
         hydra = HydraConfig.get()
-        path = Path(hydra.sweep.dir, hydra.sweep.subdir)
-        choices = choice_names(hydra)
-        if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not config.overwrite:
-            path = path.with_name(prefixed(method_prefix(path.parent, path.name, choices), path.name))
+        path = member_folder(Path(hydra.sweep.dir, hydra.sweep.subdir), hydra, config.overwrite)
         is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
-        return self.run(resolved(config), choices, path, observer, is_search)
+        return self.run(resolved(config), choice_names(hydra), path, observer, is_search)
 
     @run_warnings()
     def run(

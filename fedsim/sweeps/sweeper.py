@@ -16,6 +16,7 @@ from fedsim.configuration.compose import Composer
 from fedsim.configuration.hydra_versions import register_plugin
 from fedsim.sweeps.grids import grid_words, members_of
 from fedsim.sweeps.launcher import ProcessLauncher
+from fedsim.sweeps.other_launchers import OtherLauncher
 from fedsim.sweeps.shared_settings import without_unused
 
 
@@ -44,6 +45,8 @@ class GridSweeper(Sweeper):
         composer = getattr(self.launcher, "composer", None) or Composer(self.hydra_overrides)
         members = without_unused(members, composer=composer)
         distinct = [list(each) for each in dict.fromkeys(map(tuple, members))]
+        if isinstance(self.launcher, OtherLauncher):
+            self.launcher.raises = len(distinct) == 1  # as in the call that repeats a failed member alone
         for result in self.launcher.launch(distinct, initial_job_idx=0):
             _ = result.return_value  # raises the exception of a member that has failed
 

@@ -1,7 +1,8 @@
-"""The warnings of batch systems save a run, unless the user's program handles them."""
+"""The warnings of batch systems save a run, also before a handler of the user's program is called."""
 
 import os
 import signal
+import sys
 
 import pytest
 from support import hashes
@@ -32,3 +33,17 @@ def test_a_handler_of_the_user_stays(tmp_path):
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert received
+
+
+@pytest.mark.repeats
+def test_a_run_is_saved_before_a_handler_that_exits(tmp_path):
+    before = signal.signal(signal.SIGUSR2, lambda number, frame: sys.exit(7))
+    try:
+        with pytest.raises(SystemExit, match="7"):
+            run(out=tmp_path, observer=lambda sim: sim.round == 2 and os.kill(os.getpid(), signal.SIGUSR2))
+    finally:
+        signal.signal(signal.SIGUSR2, before)
+    assert "failed" not in (tmp_path / "run.log").read_text()
+    rounds = []
+    assert hashes(run(out=tmp_path, resume=True, observer=lambda sim: rounds.append(sim.round))) == hashes(run())
+    assert min(rounds) == 2

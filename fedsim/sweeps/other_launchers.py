@@ -1,0 +1,200 @@
+"""Lets the launchers of Hydra and its plugins treat errors and stopped runs as fedsim's launcher does."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import math
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from hydra.core.plugins import Plugins
+from hydra.core.utils import JobReturn, JobStatus
+from hydra.plugins.launcher import Launcher
+from hydra.types import HydraContext
+from omegaconf import DictConfig, open_dict
+from typing_extensions import override
+
+from fedsim.configuration.hydra_versions import plugin_choice
+from fedsim.core.errors import FedsimError, Interrupted, error_text
+from fedsim.core.files import shown
+from fedsim.runs import print_warning
+from fedsim.runs.foreign_handlers import ForeignHandlers
+from fedsim.sweeps.failures import Failure, report_failure
+from fedsim.sweeps.launcher import ProcessLauncher
+from fedsim.sweeps.members import MemberRunner, Outcome, member_folder
+from fedsim.sweeps.naming import subdir
+from fedsim.sweeps.stops import Stop, StoppedError
+
+__all__: list[str] = []
+
+ENDED_BY_ITSELF = ("FAILED", "COMPLETED", "INTERRUPTED", "FINISHED")
+"""States of jobs that the scheduler has not ended: two of Slurm, and two of submitit's local jobs."""
+
+
+class JobError(FedsimError):
+    """The error of a job, whose only argument is a :class:`Failure`. Pickling would drop the user's frames."""
+
+    def __str__(self) -> str:
+        return str(self.args[0].message)
+
+
+class KilledError(JobError):
+    """The process of a job has ended without a result, and without a signal to the job."""
+
+
+@dataclass
+class _Task:
+    """What each job calls. ``in_command`` is True if the jobs run in the process of the command."""
+
+    runner: MemberRunner
+    in_command: bool
+
+    def __call__(self, config: DictConfig) -> float | None:
+        # This context delays nothing. It only notes an error of a handler, such as submitit's at a time limit.
+        with ForeignHandlers(lambda: True) as handlers:
+            try:
+                return self.runner(config)
+            except Exception as error:  # the user's code may raise anything
+                if handlers.error is None:
+                    raise JobError(Failure.of(error)) from error
+                reason = error_text(handlers.error).removesuffix(".")
+                if self.in_command:  # Hydra would start the next job after an Exception
+                    raise Interrupted(reason, handlers.last_signal) from error
+                raise JobError(Failure(reason, stop=Stop(reason))) from error
+
+
+class OtherLauncher(Launcher):
+    """Wraps a launcher. It shows the errors of jobs, and returns a failed member as a trial with the score infinity.
+
+    Attributes:
+        raises: whether to raise the exception of a job that runs in this process, for a debugger.
+    """
+
+    def __init__(self, launcher: Launcher) -> None:
+        self._launcher = launcher
+        self.raises = False
+
+    @override
+    def setup(self, *, hydra_context: HydraContext, task_function: Any, config: DictConfig) -> None:
+        self._loader, self._config = hydra_context.config_loader, config
+        self._folder = Path(config.hydra.sweep.dir)
+        self._runner: MemberRunner = task_function
+        self._task = _Task(task_function, in_command=plugin_choice(config, "launcher") == "basic")
+        self._launcher.setup(hydra_context=hydra_context, task_function=self._task, config=config)
+
+    @override
+    def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
+        """Run the members. Raises a :class:`StoppedError` at the end if some were stopped."""
+        results, stops = [], {}
+        for number, result in enumerate(self._results(job_overrides, initial_job_idx), initial_job_idx):
+            overrides = job_overrides[number - initial_job_idx]
+            path, pool = self._folder_and_pool(result, overrides, number)
+            if isinstance(error := _error_of(result), KilledError):
+                print_warning(f"{path.name}: {error}; it is tried once more")
+                (result,) = self._results([overrides], number)
+                error = _error_of(result)
+            if error is None:
+                self._runner.outcomes[path.name] = Outcome(overrides, "complete", result.return_value)
+                results.append(result)
+                continue
+            failure = error.args[0] if isinstance(error, JobError) else Failure.of(error)
+            if failure.stop:
+                stops[path] = failure.stop
+                continue
+            if self.raises and self._task.in_command:
+                raise error.__cause__ or error
+            words = [*self._config.hydra.overrides.hydra, *overrides]
+            report_failure(path, failure, words, pool)
+            self._runner.outcomes[path.name] = Outcome(overrides, "failed", math.inf)
+            results.append(JobReturn(overrides, status=JobStatus.COMPLETED, _return_value=math.inf))
+        if stops:
+            raise StoppedError(stops, self._folder)
+        return results
+
+    def _results(self, job_overrides: Sequence[Sequence[str]], first_number: int) -> Sequence[JobReturn]:
+        with _results_of_lost_jobs(self._launcher):
+            return self._launcher.launch(job_overrides, initial_job_idx=first_number)
+
+    def _folder_and_pool(self, result: JobReturn, overrides: Sequence[str], number: int) -> tuple[Path, str]:
+        """Return the folder of a member and its choice of the pool. Only a lost job has not returned its settings."""
+        if result.cfg is not None and result.hydra_cfg is not None:
+            config, hydra = result.cfg, result.hydra_cfg.hydra
+            name = os.path.relpath(hydra.runtime.output_dir, self._folder)
+        else:
+            config = self._loader.load_sweep_config(self._config, list(overrides))
+            with open_dict(hydra := config.hydra):
+                hydra.job.num, hydra.job.id = number, str(number)
+            name = subdir(config)
+        return member_folder(self._folder / name, hydra, config.overwrite), hydra.runtime.choices["pool"]
+
+
+def _error_of(result: JobReturn) -> BaseException | None:
+    """Return the error of a job, or None. Hydra only raises it, after it has printed the job's overrides."""
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):
+            _ = result.return_value
+    except BaseException as error:
+        return error
+    return None
+
+
+def wrapping_launchers() -> contextlib.AbstractContextManager[None]:
+    """Return a context in which Hydra wraps all launchers but fedsim's. Each sweeper creates its launcher itself."""
+    original = Plugins.instance().instantiate_launcher
+
+    def instantiate(hydra_context: HydraContext, task_function: Any, config: DictConfig) -> Launcher:
+        launcher = original(hydra_context, task_function, config)
+        if not isinstance(launcher, ProcessLauncher):
+            launcher = OtherLauncher(launcher)
+            launcher.setup(hydra_context=hydra_context, task_function=task_function, config=config)
+        return launcher
+
+    return _replaced(Plugins.instance(), "instantiate_launcher", instantiate)
+
+
+def _results_of_lost_jobs(launcher: Launcher) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which a job of submitit that ends without a result returns a failed one.
+
+    Hydra's plugin would raise an error with the job's whole log, and neither wait for the other jobs nor return theirs.
+    """
+    if not type(launcher).__module__.startswith("hydra_plugins.hydra_submitit_launcher"):
+        return contextlib.nullcontext()
+    import submitit
+    from submitit.core.utils import UncompletedJobError
+
+    original = submitit.Job.results
+
+    def results(job: Any) -> list[Any]:
+        try:
+            return original(job)
+        except UncompletedJobError as error:
+            return [JobReturn(status=JobStatus.FAILED, _return_value=_why_lost(job, error))]
+
+    return _replaced(submitit.Job, "results", results)
+
+
+def _why_lost(job: Any, error: Exception) -> JobError:
+    """Return the error of a job that has no result."""
+    state = job.state.split()[0]  # of "CANCELLED by 1000"
+    log = f"its log is {shown(job.paths.stderr)}"
+    if job.paths.result_pickle.exists():  # the job has raised an error before fedsim's code ran
+        return JobError(Failure(str(error), stop=Stop(f"a job could not start its run, {log}")))
+    was_signalled = f"{Interrupted.__module__}.{Interrupted.__name__}" in (job.stderr() or "")
+    if state == "OUT_OF_MEMORY" or (state in ENDED_BY_ITSELF and not was_signalled):
+        return KilledError(Failure(f"its process was killed (job {job.job_id} is {state}, {log})"))
+    reason = "a signal to the job" if state in ENDED_BY_ITSELF else f"the job's state is {state}"
+    return JobError(Failure(reason, stop=Stop(reason)))
+
+
+@contextlib.contextmanager
+def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)

@@ -1,0 +1,188 @@
+"""A run that is stopped from outside has not failed, in sweeps and studies, with any launcher."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support import hashes
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.core.errors import ConfigError, FedsimError, Interrupted
+from fedsim.runs.loading import IDENTITY_FILE
+
+DISTURBED = """
+import errno, os, signal, time
+from pathlib import Path
+from fedsim.strategies.fedavg import FedAvg
+
+def warn_and_wait(command):
+    received = []
+    handler = signal.signal(signal.SIGTERM, lambda *arguments: received.append(handler(*arguments)))
+    os.kill(command, signal.SIGUSR1)
+    for _ in range(3000):
+        time.sleep(0 if received else 0.01)
+
+class Disturbed(FedAvg):
+    '''In round 2 of the rate 0.1, each line of the file `events` happens once.'''
+
+    def aggregate(self, fed, replies):
+        rate = self.jobs["train"].lr
+        with open("rounds", "a") as file:
+            print(rate, fed.round, file=file)
+        if rate == 0.1 and fed.round == 2 and (events := Path("events").read_text().splitlines()):
+            Path("events").write_text("\\n".join(events[1:]))
+            exec(events[0])
+        if rate > 1:
+            raise ValueError(f"rate {rate}")
+        return super().aggregate(fed, replies)
+"""
+FULL_DISK = "raise OSError(errno.ENOSPC, 'No space left on device')"
+KILL, TERMINATE = (f"signal.raise_signal(signal.{name})" for name in ("SIGKILL", "SIGTERM"))
+HERE, SUBMITIT = "hydra/launcher=basic", "hydra/launcher=submitit_local"
+SETTINGS = {"problem": "quadratic", "clients": 4, "cohort": 2}
+SWEEP = [*(f"{key}={value}" for key, value in SETTINGS.items()), "rounds=4", "strategy=disturbed", "out=sweep"]
+RATES = "local.lr=0.1,0.001"
+METHODS = {name: {"strategy": name, "grid": {"local.lr": [0.001, 0.1]}} for name in ("fedavg", "disturbed")}
+STUDY = {"settings": SETTINGS, "budget": {"rounds": 4}, "seeds": [0], "methods": METHODS}
+
+
+@pytest.fixture(autouse=True)
+def own_strategy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    Path("disturbed.py").write_text(DISTURBED)
+    Path("disturbed.yaml").write_text("_target_: disturbed.Disturbed\n")
+    happen()
+    yield
+    sys.modules.pop("disturbed", None)
+
+
+def happen(*events: str) -> None:
+    Path("events").write_text("\n".join(events))
+
+
+def rounds() -> list[str]:
+    return Path("rounds").read_text().splitlines()
+
+
+def statuses() -> dict[str, str]:
+    with open("sweep/index.csv") as file:
+        return {row["local.lr"]: row["status"] for row in csv.DictReader(file)}
+
+
+def move_to_another_processor(pattern: str, **more: str) -> Path:
+    (file,) = Path().glob(f"{pattern}/{IDENTITY_FILE}")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"instruction_set": "OTHER", **more}))
+    return file.parents[1]
+
+
+def test_a_full_disk_stops_a_sweep_without_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
+    happen(FULL_DISK)
+    with pytest.raises(FedsimError, match=r"stopped \(No space left on device\).*same command again with out=sweep"):
+        fedsim.sweep(*SWEEP, "local.lr=0.1", HERE)
+    assert "repeat it alone" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", [HERE, "hydra/launcher=fedsim"])
+def test_a_study_makes_no_choice_until_its_stopped_run_is_complete(launcher: str) -> None:
+    happen(FULL_DISK)
+    study = STUDY | {"methods": {"disturbed": METHODS["disturbed"]}}
+    with pytest.raises(FedsimError, match=r"same command again with out=study \("):
+        fedsim.compare(study, launcher, out="study")
+    assert not {"final", "report.md"} & set(os.listdir("study"))
+    result = fedsim.compare(study, launcher, out="study")
+    assert (result.chosen, result.failed) == ({"disturbed": {"local.lr": 0.1}}, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("events", "status"), [([TERMINATE], "complete"), ([KILL] * 3, "failed")])
+def test_a_killed_run_is_tried_once_more_alone(events: list[str], status: str) -> None:
+    happen(*events)
+    fedsim.sweep(*SWEEP, "local.lr=0.1,0.01,0.001", jobs=2)
+    assert statuses() == {"0.1": status, "0.01": "complete", "0.001": "complete"}
+    assert rounds().count("0.1 2") == min(len(events), 2)
+    second_attempt = rounds()[-1:] if status == "complete" else rounds()[-3:]
+    assert all(each.startswith("0.1 ") for each in second_attempt)
+
+
+@pytest.mark.slow
+def test_a_sweep_saves_its_runs_before_the_programs_handler_and_then_goes_on() -> None:
+    happen(f"warn_and_wait({os.getpid()})")
+    saved = []
+    before = signal.signal(signal.SIGUSR1, lambda *_: saved.extend(Path("sweep").glob("*/checkpoint/checkpoint-*")))
+    try:
+        (run,) = fedsim.sweep(*SWEEP, "local.lr=0.1")
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert len(saved) == 1
+    assert len(rounds()) == len(set(rounds()))
+    assert hashes(run) == hashes(fedsim.sweep(*SWEEP[:-1], "local.lr=0.1", HERE, out="whole")[0])
+
+
+@pytest.mark.slow
+def test_another_processor_makes_the_waiting_runs_of_a_sweep(capsys: pytest.CaptureFixture[str]) -> None:
+    happen(TERMINATE)
+    assert main(["run", "-m", *SWEEP, RATES, HERE]) == 128 + signal.SIGTERM
+    stopped = move_to_another_processor("sweep/*")
+    assert main(["run", "-m", *SWEEP, RATES]) == 1
+    assert statuses() == {"0.1": "stopped", "0.001": "complete"}
+    last = capsys.readouterr().err.splitlines()[-1]
+    assert all(each in last for each in (str(stopped), "--constraint", "delete"))
+    move_to_another_processor("sweep/*", python="2.7")
+    with pytest.raises(ConfigError, match="--allow-changes"):
+        fedsim.sweep(*SWEEP, RATES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prune", [False, True])
+def test_another_processor_completes_the_other_methods_of_a_study(prune: bool) -> None:
+    happen(TERMINATE)
+    methods = {name: METHODS[name] | {"grid": {"local.lr": [0.1, 0.01, 0.001]}} for name in ("disturbed", "fedavg")}
+    study = STUDY | {"methods": methods, "budget": {"rounds": 16}, "tuning": {"prune": prune}}
+    with pytest.raises(Interrupted):
+        fedsim.compare(study, HERE, out="study")
+    stopped = move_to_another_processor("study/tuning/*")
+    with pytest.raises(FedsimError, match=r"out=study \(.*--constraint"):
+        fedsim.compare(study, HERE, out="study")
+    assert [each.parent.name.split("_")[0] for each in Path("study/final").glob("*/manifest.json")] == ["fedavg"]
+    assert not Path("study/report.md").exists()
+    shutil.rmtree(stopped)
+    assert fedsim.compare(study, HERE, out="study").chosen == {name: {"local.lr": 0.1} for name in methods}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", [HERE, pytest.param(SUBMITIT, marks=pytest.mark.long)])
+def test_a_launcher_shows_an_error_once_with_the_users_line(launcher: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["run", "-m", *SWEEP, "local.lr=2,3", launcher]) == 1
+    error = capsys.readouterr().err
+    assert error.count('raise ValueError(f"rate {rate}")') == 1
+    assert "2 runs failed with the error of lr-2" in error
+
+
+def test_a_single_run_in_this_process_raises_its_error_for_the_debugger() -> None:
+    with pytest.raises(ValueError, match="rate 2"):
+        fedsim.sweep(*SWEEP, "local.lr=2", HERE)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_killed_job_is_repeated_and_a_cancelled_one_is_one_line(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("submitit.Job._results_timeout_s", 1)  # it waits 15 s for the result of a lost job
+    happen(KILL, TERMINATE)
+    assert main(["run", "-m", *SWEEP, "local.lr=0.1", SUBMITIT]) == 1
+    error = capsys.readouterr().err
+    assert "tried once more" in error
+    assert "stopped (a signal to the job); to continue, run the same command again" in error.splitlines()[-1]
+    assert "Traceback" not in error
