@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
@@ -10,7 +11,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
-from fedsim.core.errors import FedsimError, error_text, user_traceback
+from fedsim.core.errors import FedsimError, PoolLostError, error_text, user_traceback
 from fedsim.core.files import read_text
 from fedsim.core.repeats import without_numbers
 from fedsim.runs import is_complete, print_warning
@@ -24,13 +25,15 @@ __all__: list[str] = []
 class Failure(NamedTuple):
     """The error of one run: its message, the frames that the terminal shows before it, and the whole traceback.
 
-    With a ``stop``, such as a full disk, the run has not failed.
+    With a ``stop``, such as a full disk, the run has not failed. If it ``was_killed``, or its workers were, it gets a
+    second attempt.
     """
 
     message: str
     frames: str = ""
     whole: str = ""
     stop: Stop | None = None
+    was_killed: bool = False
 
     @classmethod
     def of(cls, error: BaseException) -> Failure:
@@ -39,9 +42,19 @@ class Failure(NamedTuple):
             return cls(error_text(error), stop=stop)
         whole = "".join(traceback.format_exception(error))
         if isinstance(error, (FedsimError, MemoryError)):
-            return cls(str(error) or error_text(error), user_traceback(error), whole)
+            was_killed = isinstance(error.__context__, PoolLostError)
+            return cls(str(error) or error_text(error), user_traceback(error), whole, was_killed=was_killed)
         frames = "".join(["Traceback (most recent call last):\n", *traceback.format_tb(error.__traceback__)])
         return cls("".join(traceback.format_exception_only(error)).strip(), user_traceback(error) or frames, whole)
+
+    @classmethod
+    def of_exit(cls, status: int) -> Failure:
+        """Describe a process that has ended early without an error, given its exit status or minus its signal."""
+        if status == 128 + signal.SIGTERM:  # it has saved its run first
+            status = -signal.SIGTERM
+        if status < 0:
+            return cls(f"its process was killed ({signal.strsignal(-status)})", was_killed=True)
+        return cls("its process exited before the run ended")
 
 
 _SHOWN: ContextVar[dict[tuple[str, str], dict[Path, str]]] = ContextVar("failures")

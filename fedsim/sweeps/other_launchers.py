@@ -42,8 +42,8 @@ class JobError(FedsimError):
         return str(self.args[0].message)
 
 
-class KilledError(JobError):
-    """The process of a job has ended without a result, and without a signal to the job."""
+def _stopped(reason: str) -> JobError:
+    return JobError(Failure(reason, stop=Stop(reason)))
 
 
 @dataclass
@@ -64,7 +64,7 @@ class _Task:
                 reason = error_text(handlers.error).removesuffix(".")
                 if self.in_command:  # Hydra would start the next job after an Exception
                     raise Interrupted(reason, handlers.last_signal) from error
-                raise JobError(Failure(reason, stop=Stop(reason))) from error
+                raise _stopped(reason) from error
 
 
 class OtherLauncher(Launcher):
@@ -93,7 +93,7 @@ class OtherLauncher(Launcher):
         for number, result in enumerate(self._results(job_overrides, initial_job_idx), initial_job_idx):
             overrides = job_overrides[number - initial_job_idx]
             path, pool = self._folder_and_pool(result, overrides, number)
-            if isinstance(error := _error_of(result), KilledError):
+            if isinstance(error := _error_of(result), JobError) and error.args[0].was_killed:
                 print_warning(f"{path.name}: {error}; it is tried once more")
                 (result,) = self._results([overrides], number)
                 error = _error_of(result)
@@ -110,7 +110,7 @@ class OtherLauncher(Launcher):
             words = [*self._config.hydra.overrides.hydra, *overrides]
             report_failure(path, failure, words, pool)
             self._runner.outcomes[path.name] = Outcome(overrides, "failed", math.inf)
-            results.append(JobReturn(overrides, status=JobStatus.COMPLETED, _return_value=math.inf))
+            results.append(_returned(JobStatus.COMPLETED, math.inf))
         if stops:
             raise StoppedError(stops, self._folder)
         return results
@@ -130,6 +130,12 @@ class OtherLauncher(Launcher):
                 hydra.job.num, hydra.job.id = number, str(number)
             name = subdir(config)
         return member_folder(self._folder / name, hydra, config.overwrite), hydra.runtime.choices["pool"]
+
+
+def _returned(status: JobStatus, value: Any) -> JobReturn:
+    result = JobReturn(status=status)
+    result.return_value = value
+    return result
 
 
 def _error_of(result: JobReturn) -> BaseException | None:
@@ -169,25 +175,26 @@ def _results_of_lost_jobs(launcher: Launcher) -> contextlib.AbstractContextManag
     original = submitit.Job.results
 
     def results(job: Any) -> list[Any]:
-        try:
-            return original(job)
-        except UncompletedJobError as error:
-            return [JobReturn(status=JobStatus.FAILED, _return_value=_why_lost(job, error))]
+        job.wait()
+        # For each cancelled job, submitit would wait 15 s for a result.
+        if job.paths.result_pickle.exists() or not job.state.startswith("CANCELLED"):
+            with contextlib.suppress(UncompletedJobError):
+                return original(job)
+        return [_returned(JobStatus.FAILED, _why_lost(job))]
 
     return _replaced(submitit.Job, "results", results)
 
 
-def _why_lost(job: Any, error: Exception) -> JobError:
+def _why_lost(job: Any) -> JobError:
     """Return the error of a job that has no result."""
     state = job.state.split()[0]  # of "CANCELLED by 1000"
     log = f"its log is {shown(job.paths.stderr)}"
     if job.paths.result_pickle.exists():  # the job has raised an error before fedsim's code ran
-        return JobError(Failure(str(error), stop=Stop(f"a job could not start its run, {log}")))
+        return _stopped(f"a job could not start its run, {log}")
     was_signalled = f"{Interrupted.__module__}.{Interrupted.__name__}" in (job.stderr() or "")
     if state == "OUT_OF_MEMORY" or (state in ENDED_BY_ITSELF and not was_signalled):
-        return KilledError(Failure(f"its process was killed (job {job.job_id} is {state}, {log})"))
-    reason = "a signal to the job" if state in ENDED_BY_ITSELF else f"the job's state is {state}"
-    return JobError(Failure(reason, stop=Stop(reason)))
+        return JobError(Failure(f"its process was killed (job {job.job_id} is {state}, {log})", was_killed=True))
+    return _stopped("a signal to the job" if state in ENDED_BY_ITSELF else f"the job's state is {state}")
 
 
 @contextlib.contextmanager

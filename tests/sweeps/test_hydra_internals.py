@@ -11,8 +11,8 @@ from hydra.core.utils import JobReturn, JobStatus
 
 import fedsim
 from fedsim.configuration.compose import initialized_hydra
-from fedsim.studies.launch import _error_of
 from fedsim.sweeps import internals
+from fedsim.sweeps.other_launchers import _error_of
 
 PRIVATE = re.compile(
     r"\b(hydra|omegaconf)(\.\w+)*(\.| import )_[a-z]|OmegaConf\._|\.class_name_to_class|\._return_value"
