@@ -132,11 +132,7 @@ class Stages:
             raise StoppedError({**left, **stage.left}, self.folder)
         stage.warn_of_other_code()
         self.failed += stage.failed.values()
-        scenarios = {case.label: case.scenario for case, _ in self.plan.cases}
-        for method in self.plan.methods:
-            if lost := [each for each in planned.get(method.name, ()) if each.name not in complete]:
-                paths = map(stage.path_of, lost)
-                self._lost += [(path.name, method.name, method.label, scenarios[method.case]) for path in paths]
+        self._note_lost(planned, complete, stage)
         groups = {}
         for label in (each.name for each in self.plan.methods):
             runs = [complete[each.name] for each in planned.get(label, ()) if each.name in complete]
@@ -150,3 +146,13 @@ class Stages:
             if reasons := {str(run.summary.get("stopped")) for run in runs} - set(LIMITS):
                 self._warn(f"{label}: runs ended before their budget, stopped by {', '.join(sorted(reasons))}")
         return groups
+
+    def _note_lost(
+        self, planned: Mapping[str, Sequence[PlannedRun]], complete: Mapping[str, Run], stage: StageRuns
+    ) -> None:
+        """Keep the failed final runs for the study's record."""
+        scenarios = {case.label: case.scenario for case, _ in self.plan.cases}
+        for method in self.plan.methods:
+            if lost := [each for each in planned.get(method.name, ()) if each.name not in complete]:
+                paths = map(stage.path_of, lost)
+                self._lost += [(path.name, method.name, method.label, scenarios[method.case]) for path in paths]

@@ -54,8 +54,7 @@ class Tuning:
         while trials := [trial for each in self._searches for trial in each.open_trials()]:
             self._complete(trials)
         self._runs.warn_of_other_code()
-        has_results = any(trial.result and trial.result.runs for each in self._searches for trial in each.trials)
-        if not (has_results or self._runs.left):
+        if not (self._has_results() or self._runs.left):
             raise FedsimError(f"{self._runs.folder}: all runs have failed")
         choices: dict[str, Choice] = {}
         for name in dict.fromkeys(each.method.name for each in self._searches if each.method.case in self._criteria):
@@ -68,11 +67,11 @@ class Tuning:
                 f"tuning.prune=true: has no effect; give a method a grid of more than {FEWEST_KEPT} combinations"
             )
             return
-        trials = [trial for each in searches for trial in each.prunable_trials()]
-        paused = self._runs.until(Pause(PAUSE_SHARE, self._study.tuning_metric or self._study.metric), _planned(trials))
+        pause = Pause(PAUSE_SHARE, self._study.tuning_metric or self._study.metric)
+        paused = self._runs.until(pause, _planned(_prunable(searches)))
         self._drop_stopped()
         searches = [each for each in searches if each in self._searches]
-        trials = [trial for each in searches for trial in each.prunable_trials()]
+        trials = _prunable(searches)
         for trial in trials:
             trial.at_pause = trial.candidate(paused)
             if trial.at_pause.failed:  # it cannot be chosen, so its other seeds need not go on
@@ -105,6 +104,9 @@ class Tuning:
             if case.label in self._criteria:
                 for search in searches:
                     search.advance(self._criteria[case.label])
+
+    def _has_results(self) -> bool:
+        return any(trial.result and trial.result.runs for each in self._searches for trial in each.trials)
 
     def _drop_stopped(self) -> None:
         """Give up the searches that have a stopped run, because each of their decisions needs its result."""
@@ -164,6 +166,10 @@ class Tuning:
                 text += f" ({details})"
             texts.append(text)
         return "; ".join(texts)
+
+
+def _prunable(searches: Sequence[Search]) -> list[Trial]:
+    return [trial for each in searches for trial in each.prunable_trials()]
 
 
 def _planned(trials: Sequence[Trial]) -> list[PlannedRun]:

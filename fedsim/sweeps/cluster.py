@@ -103,7 +103,7 @@ def run_on_cluster(
         PoolLostError: if the cluster's head is gone.
         StoppedError: at the end, if a signal or a full disk has stopped a run on its node.
     """
-    ray, waiting, failed = import_ray(), deque(runs), []
+    ray, waiting, ends = import_ray(), deque(runs), _Ends(inputs, verbose)
     nodes = {gpus: NodeWait(ray, gpus) for gpus in {run.gpus for run in runs}}
     if waiting:
         nodes[waiting[0].gpus].has_node()  # says at once that the first run must wait
@@ -111,7 +111,6 @@ def run_on_cluster(
     surroundings = os.getcwd(), given_code(), process_settings(), inputs.readings
     head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
     running: dict[Any, ClusterRun] = {}
-    stops: dict[Path, Stop] = {}
     began, status = time.monotonic(), f"0 of {len(runs)} ended"
     with LiveProgress(index.folder.name) as progress:
         try:
@@ -143,16 +142,7 @@ def run_on_cluster(
                     print_for_a_run(text, topic, verbose)
                 run = running.pop(done[0])
                 nodes[run.gpus].restart()
-                if isinstance(result, Failure) and result.stop:
-                    index.set(run.path.name, status="stopped")
-                    stops[run.path] = result.stop
-                elif not _receive(result, run, inputs):
-                    index.set(run.path.name, status="failed")
-                    failed.append(run)
-                else:
-                    index.set(run.path.name, status=pause_status(run.path) or "complete")
-                    if verbose:
-                        print(load(run.path).describe())
+                index.set(run.path.name, status=ends.add(run, result))
                 status = f"{ended + 1} of {len(runs)} ended"
                 # Nodes do not report the progress within a run, so the pace is that of the ended runs alone.
                 if seconds := time_left(time.monotonic() - began, ended + 1, len(runs)):
@@ -162,9 +152,30 @@ def run_on_cluster(
             index.write()
             for each in running:
                 ray.cancel(each, force=True)
-    if stops:
-        raise StoppedError(stops, index.folder)
-    return failed
+    if ends.stops:
+        raise StoppedError(ends.stops, index.folder)
+    return ends.failed
+
+
+class _Ends:
+    """The runs that nodes have returned; arguments as for :func:`run_on_cluster`."""
+
+    def __init__(self, inputs: Inputs, verbose: bool) -> None:
+        self._inputs, self._verbose = inputs, verbose
+        self.failed: list[ClusterRun] = []
+        self.stops: dict[Path, Stop] = {}
+
+    def add(self, run: ClusterRun, result: Mapping[str, bytes] | Failure) -> str:
+        """Keep the result of a run, and return its status."""
+        if isinstance(result, Failure) and result.stop:
+            self.stops[run.path] = result.stop
+            return "stopped"
+        if not _receive(result, run, self._inputs):
+            self.failed.append(run)
+            return "failed"
+        if self._verbose:
+            print(load(run.path).describe())
+        return pause_status(run.path) or "complete"
 
 
 def _check_head(head: str, this_node: tuple[str, int]) -> None:
