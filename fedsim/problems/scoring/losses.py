@@ -22,6 +22,7 @@ from fedsim.problems.scoring.measures import (
     measure_by_name,
     measure_name,
 )
+from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 
 
 @dataclass(frozen=True)
@@ -162,6 +163,7 @@ def check_user_loss(loss: Measure, outputs: Tensor, targets: Tensor) -> None:
     except ConfigError:
         raise
     except Exception as error:  # user code may raise anything
+        reject_named_gpu(lambda: loss(outputs.detach(), targets), f"problem.loss={loss.name}: it", "outputs")
         shapes = f"outputs {list(outputs.shape)} and targets {list(targets.shape)}"
         raise ConfigError(f"problem.loss={loss.name}: fails for {shapes}: {error_text(error)}") from error
     loss.by_example = value.ndim == 1

@@ -36,6 +36,7 @@ from fedsim.problems.scoring.metric_values import has_length, number_of, values_
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.torch_modules.calls import PLAIN, Forward, ModuleCall
 from fedsim.problems.torch_modules.heap import release_after
+from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 
 MeasureFunction: TypeAlias = Callable[[Tensor, Tensor], Any]
 """A function that computes a loss or metric. It takes outputs and targets of ``n`` examples, and returns one number, or
@@ -286,7 +287,11 @@ def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collecti
     outputs, targets = joined(pieces)
     count = len(targets)
     with _naming_errors(name, metric, count):
-        values = values_by_column(name, metric.precisely(outputs, targets), taken)
+        try:
+            values = values_by_column(name, metric.precisely(outputs, targets), taken)
+        except Exception:  # user code may raise anything
+            reject_named_gpu(partial(metric.precisely, outputs, targets), "it", "outputs")
+            raise
         if not values:
             raise ConfigError("returns an empty mapping; give it an entry for each column")
         of_examples = {column for column, value in values.items() if has_length(value, count)}

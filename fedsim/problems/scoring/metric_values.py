@@ -83,5 +83,5 @@ def _array(value: Any) -> NDArray[np.float64]:
     if value is None:  # NumPy would convert it to NaN
         raise TypeError("it returns None, must return a number")
     if isinstance(value, Tensor):
-        value = value.double()  # NumPy has no bfloat16
+        value = value.cpu().double()  # NumPy has no bfloat16
     return np.asarray(value, dtype=np.float64)

@@ -23,6 +23,7 @@ from fedsim.core.device_copies import mirrored
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.batches import Inputs, copied
 from fedsim.data.labels import IGNORED
+from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 
 LABEL_ARGUMENTS = ("labels", "label", "targets", "target", "y")
 """Names of the argument by which a module may take the targets, to compute its own loss."""
@@ -199,10 +200,12 @@ def find_call(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor,
         if not own_loss and not (is_broken and own_loss is None):
             return call
         if isinstance(returned, Exception):
+            name = type(module).__name__
+            reject_named_gpu(lambda: with_labels.returned(module, inputs, targets), f"model: {name}", "x")
             reason = error_text(returned).partition("\n")[0]
             raise ConfigError(
-                f"model: {type(module).__name__} cannot take {described(inputs)} with targets of shape "
-                f"{list(targets.shape[1:])} ({reason})"
+                f"model: {name} cannot take {described(inputs)} with targets of shape {list(targets.shape[1:])} "
+                f"({reason})"
             ) from returned
         raise ConfigError(f"problem.loss=model: {type(module).__name__} returns no loss; choose another loss")
     shift = with_labels.labels is not None and _is_causal(with_labels, module, inputs, targets)

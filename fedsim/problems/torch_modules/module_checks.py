@@ -17,6 +17,7 @@ from fedsim.data.batches import tensors_in
 from fedsim.data.summary import listed
 from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall, described, items_of
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, train_mode
+from fedsim.problems.torch_modules.named_gpu import named_gpu_error, reject_named_gpu
 
 
 class SideEffects(NamedTuple):
@@ -120,6 +121,8 @@ def _initial_buffers(
     statistics = ((part, getattr(part, "running_mean", None)) for part in module.modules())
     lazy_norms: list[Any] = [part for part, mean in statistics if isinstance(mean, Tensor) and is_lazy(mean)]
     outputs = _checked_call(module, trial)
+    if moved := next((key for key, each in module.named_parameters() if not each.is_cpu), None):
+        raise named_gpu_error(f"model: {type(module).__name__}", "x", f"its forward pass has moved {moved}")
     if more_classes and shape is not None and isinstance(outputs, Tensor) and outputs.ndim == len(shape) + 1:
         shape = (*shape[:-1], max(shape[-1], outputs.shape[-1]))
     _check_outputs(outputs, type(module).__name__, len(trial.targets), shape)
@@ -175,6 +178,7 @@ def _checked_call(module: nn.Module, trial: _Trial) -> Any:
     except Exception as error:  # user code may raise anything
         reason = error_text(error).partition("\n")[0]
         name, mode = type(module).__name__, "training" if module.training else "evaluation"
+        reject_named_gpu(lambda: trial.call(module, trial.inputs, trial.targets), f"model: {name}", "x")
         remedy = "" if list(tensors_in(trial.inputs)) else "; for texts, take model=huggingface"
         raise ConfigError(
             f"model: {name} cannot take {described(trial.inputs)}, {len(trial.targets)} at once in {mode} ({reason})"
