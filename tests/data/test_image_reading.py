@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import warnings
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -218,3 +219,15 @@ def test_data_beyond_the_memory_are_rejected_before_they_are_read(
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 10)
     with pytest.raises(ConfigError, match="has more than 20 pixels"):
         ImageFolder(str(tmp_path)).load()
+
+
+def test_reading_hides_the_warnings_of_pillow_and_repeats_no_others(tmp_path: Path, monkeypatch) -> None:
+    examples = ImageFolder(str(save(tmp_path, "cat", "dog")), lazy=True).load().train_x
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 20)  # Pillow warns of more
+    with warnings.catch_warnings(record=True, action="default") as shown:
+        filters = list(warnings.filters)
+        for row in range(3):
+            examples.read(torch.tensor([row]))
+            warnings.warn("of a step", stacklevel=1)
+        assert warnings.filters == filters
+    assert [str(each.message) for each in shown] == ["of a step"]

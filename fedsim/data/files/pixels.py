@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -24,6 +25,9 @@ GREY_MODES = ("1", "L", "LA")
 
 NOT_DECODED = ("EPS", "BUFR", "GRIB", "HDF5", "MPEG", "WMF")
 """Formats that Pillow identifies, but does not decode. For EPS it would run the file as a program, in Ghostscript."""
+
+_IGNORING = ("ignore", None, Warning, re.compile(rf"PIL\.|numpy\.|{re.escape(__name__)}"), 0)
+"""An entry of ``warnings.filters``: action, message, category, module and line."""
 
 LARGE_PIXELS = 2**21
 """JPEG files with more pixels, which is more than Full HD, are decoded at a reduced size if they are resized anyway."""
@@ -98,7 +102,7 @@ def is_image(path: Path) -> bool:
     of_suffix = image.registered_extensions().get(path.suffix.lower())
     formats = [name for name in _formats() if image.OPEN[name][1] is not None or name == of_suffix]
     try:
-        with warnings.catch_warnings(action="ignore"), image.open(path, formats=formats):
+        with _without_warnings(), image.open(path, formats=formats):
             return True
     except Exception as error:  # a broken image may raise anything
         return isinstance(error, image.DecompressionBombError)  # so that decode() reports it
@@ -125,6 +129,21 @@ def _decoded_formats(count: int) -> list[str]:
 
 
 @contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Context that ignores the warnings of Pillow and of this module, such as those of damaged tags.
+
+    After each ``catch_warnings``, Python would show all warnings of the process again, and threads cannot share it.
+    """
+    filters: Any = warnings.filters
+    filters.insert(0, _IGNORING)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # another thread has reset the filters
+            filters.remove(_IGNORING)
+
+
+@contextmanager
 def _opened(source: Path | Image) -> Iterator[Image]:
     """Open an image, and convert all errors of the block to a :class:`ConfigError`."""
     image = _pillow()
@@ -135,7 +154,7 @@ def _opened(source: Path | Image) -> Iterator[Image]:
     try:
         if not source.is_file():  # a pipe would never end
             raise FileNotFoundError("no such file")
-        with warnings.catch_warnings(action="ignore"), image.open(source, formats=_formats()) as file:
+        with _without_warnings(), image.open(source, formats=_formats()) as file:
             yield file
     except image.DecompressionBombError:
         limit = 2 * image.MAX_IMAGE_PIXELS
