@@ -254,7 +254,6 @@ class _Vectorised:
 
     def __init__(self, problem: StackableModule) -> None:
         self.problem, self.has_failed = problem, False
-        self._gradients = vmap(grad(self._loss), in_dims=(None, 0, 0))
 
     def _loss(self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         with computing_in(self.problem.precision, inputs.device), self.problem.computing():
@@ -266,8 +265,10 @@ class _Vectorised:
         """Return the gradients ``[k, d]`` at ``x [d]`` of some rows of the data; None if ``vmap`` cannot be used."""
         problem, rows = self.problem, moved(rows, self.problem.inputs.device)
         batch = moved((problem.inputs[rows], problem.targets[rows]), x.device)
+        # As an attribute, this would form a cycle that keeps the training set on a GPU after the run.
+        gradients = vmap(grad(self._loss), in_dims=(None, 0, 0))
         try:
-            parts = self._gradients(problem.layout.split(x.clone()), *batch)
+            parts = gradients(problem.layout.split(x.clone()), *batch)
         except Exception as error:  # user code may raise anything
             if is_gpu_failure(error):
                 raise

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -90,6 +92,24 @@ def test_a_training_set_is_uploaded_once_or_in_batches_with_the_same_bits(way: s
     assert caplog.text.count("batch by batch") == 1
     if way not in ("vmap", "failed vmap", "losses and full gradients"):  # trials and full gradients fetch their rows
         assert in_batches.waits.total() <= traffic.waits.total()
+
+
+@pytest.mark.parametrize("way", ["private vmap", "private chain", "vmap"])
+def test_a_run_frees_its_training_set_without_the_garbage_collector(way: str, monkeypatch) -> None:
+    WAYS[way]()  # the first run imports parts of torch that keep their callers' frames
+    copies, place = [], device_examples.DeviceExamples.place
+
+    def noted(self: Any, *tensors: Tensor) -> tuple[Tensor, ...]:
+        copies.append(weakref.ref((placed := place(self, *tensors))[0]))
+        return placed
+
+    monkeypatch.setattr(device_examples.DeviceExamples, "place", noted)
+    gc.disable()
+    try:
+        WAYS[way]()
+        assert {each() is None for each in copies} == {True}
+    finally:
+        gc.enable()
 
 
 def test_a_training_set_leaves_half_of_the_free_memory(monkeypatch) -> None:
