@@ -829,9 +829,13 @@ class Lifecycle:
     def snapshot(self) -> dict[str, Any]:
         """Return the state for :meth:`restore`. Its objects are shared with the run, not copied.
 
-        It contains the results that are ready. Tasks that are still in training are trained again after a restart.
+        Tasks that a CPU still trains are trained again after a restart. A GPU's would get other stacks, so this waits.
         """
         self._fetch_ready(task for task in self._open.values() if self._handover.is_at_pool(task))
+        if self.sim.pool.trains_in_background and self.sim.pool.device != "cpu":
+            for task in filter(self._handover.is_at_pool, self._open.values()):
+                with self.sim.stopwatch.part("training"):
+                    self._store(task, self.sim.pool.result(task.id))
         rows_on_disk = self.log.count_before_open()  # the run directory has the rows before the first open task
         return {
             "outcomes": self.outcomes,

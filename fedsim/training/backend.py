@@ -22,6 +22,7 @@ from fedsim.problems.gradients.copy_trial import REMEDY
 from fedsim.problems.supervised import device_examples, fault_of_copies, sharing_examples
 from fedsim.training.batches import padded_size
 from fedsim.training.by_job import TrainerByJob
+from fedsim.training.determinism import Determinism
 from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
 from fedsim.training.interfaces import Engine, ProblemWithTrainer, Trainer
 from fedsim.training.native import NativeConvolution, NativeEngine, NativeLinear, instruction_sets, kernel_for
@@ -113,7 +114,7 @@ def _group_trainer(
             problem = with_native.with_layers(NativeConvolution.put_into)
             computed_by = f"torch, with linear layers {'' if problem is with_native else 'and convolutions '}in C"
     else:
-        engines = _vmapped(problem, device)
+        engines = _vmapped(problem, device, flags)
         if not engines:
             problem = problem.to_device(device)
     trainer = GroupTrainer(problem, jobs, randomness, device, engines, flags=flags)
@@ -142,11 +143,11 @@ def _how_trained(problem: Problem, jobs: Mapping[str, LocalSGD], engines: Sequen
     return f"{'one by one' if one_by_one else 'in stacks'}, by {' and '.join(sorted(names or {computed_by}))}"
 
 
-def _vmapped(problem: Problem, device: torch.device) -> list[Engine]:
+def _vmapped(problem: Problem, device: torch.device, flags: GpuFlags) -> list[Engine]:
     """Return the engine for a problem that can be trained in stacks, else an empty list."""
     module = problem.stackable_module()
     if module is None:
         return []
     engine = Vmapped(module, device, device_examples(problem, device))
     with needing_memory(device, "a batch of four examples", "try problem.micro_batch=2", ConfigError):
-        return [engine] if engine.can_stack() else []
+        return [engine] if Determinism(device, flags).computed(engine.can_stack) else []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TypeVar
 
 import torch
 
@@ -15,6 +16,7 @@ from fedsim.training.tasks import TaskInput, TaskResult
 __all__: list[str] = []
 
 Train = Callable[[Sequence[TaskInput]], list[TaskResult]]
+_Result = TypeVar("_Result")
 
 _WARN_ONLY = 1
 """A result of ``torch.get_deterministic_debug_mode``."""
@@ -39,27 +41,32 @@ class Determinism:
         """Return the results of ``train`` for a group, with their ``special_cases``."""
         if self.device.type == "cpu":
             return train(group)
-        with self.flags.applied(self.device), on_alert(partial(self.cases.add, NOT_DETERMINISTIC)):
-            results = self._strictly(train, group) or train(group)
+        results = self.computed(partial(train, group), all(task.is_strict for task in group))
         for result in results:
             result.special_cases = tuple(sorted(self.cases))
         return results
 
-    def _strictly(self, train: Train, group: Sequence[TaskInput]) -> list[TaskResult] | None:
-        """Return the results in the strict mode; None if it is not wanted, or has rejected an operation."""
+    def computed(self, compute: Callable[[], _Result], is_strict: bool = True) -> _Result:
+        """Return the result of ``compute`` under the pool's flags. It may be called twice, and must not return None."""
+        with self.flags.applied(self.device), on_alert(partial(self.cases.add, NOT_DETERMINISTIC)):
+            result = self._strictly(compute) if is_strict else None
+            return compute() if result is None else result
+
+    def _strictly(self, compute: Callable[[], _Result]) -> _Result | None:
+        """Return the result in the strict mode; None if it is not wanted, or has rejected an operation."""
         if not (self.flags.fused_attention and self.flags.deterministic):
             return None
         if torch.get_deterministic_debug_mode() != _WARN_ONLY:  # the program itself has asked for errors
             return None
-        if NOT_STRICT in self.cases or not all(task.is_strict for task in group):
+        if NOT_STRICT in self.cases:
             return None
         with strict_mode():
             try:
-                results = train(group)
+                result = compute()
             except Exception as error:
                 if not is_rejection(error):
                     raise
                 self.cases |= {NOT_STRICT, NOT_DETERMINISTIC}
                 return None
         self.cases.add(GPU_ROUNDING)
-        return results
+        return result

@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from fedsim.core import step_losses
 from fedsim.core.gpu import reproducible
-from fedsim.core.gpu_errors import is_gpu_full
+from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
 from fedsim.problems.gradients.device_examples import DeviceExamples, rows_on
@@ -377,6 +377,7 @@ class Vmapped(Engine):
 
         ``vmap`` fails, for example, if the module uses the value of a tensor in Python (``x.sum().item()``). Padding
         changes the gradient if examples affect each other, as in a BatchNorm that uses the statistics of the batch.
+        The caller applies the flags with which the stacks will be trained.
         """
         x = self._trial_parameters()[None]
         rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
@@ -391,9 +392,17 @@ class Vmapped(Engine):
         else:
             self.has_new_rounding = not without.equal(with_graph)
         del with_graph, without  # each is as large as the model
+        if self._ignores_padding(x, short, Batch(rows, scale)):
+            return True
+        if x.is_cpu or torch.are_deterministic_algorithms_enabled():
+            return False
+        with reproducible(x.device):  # the difference may only be the rounding of TF32
+            return self._ignores_padding(x, short, Batch(rows, scale))
+
+    def _ignores_padding(self, x: Tensor, short: Batch, with_padding: Batch) -> bool:
         # Autocast would hide small effects in its rounding errors.
         alone = self._trial_gradient(x, short, "float32", self._builds_graph)
-        padded = self._trial_gradient(x, Batch(rows, scale), "float32", self._builds_graph)
+        padded = self._trial_gradient(x, with_padding, "float32", self._builds_graph)
         if alone is None or padded is None:
             return False
         return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
@@ -403,10 +412,9 @@ class Vmapped(Engine):
         other, gradient = copy.copy(self), x.new_empty(x.shape)
         other.precision, other._builds_graph = precision, builds_graph
         try:
-            with reproducible(x.device):
-                other.gradient(x, batch, gradient)
+            other.gradient(x, batch, gradient)
         except Exception as error:  # user code may raise anything
-            if is_gpu_full(error):
+            if is_gpu_failure(error):
                 raise
             return None
         return gradient

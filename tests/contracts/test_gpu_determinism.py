@@ -14,10 +14,13 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.core.errors import Interrupted
+from fedsim.pool import InlinePool
 from fedsim.report import make_report
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.feddf import FedDF
 from fedsim.strategies.scaffold import Scaffold
+from fedsim.training import TaskInput
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default:put_ does not have")]
 
@@ -56,6 +59,12 @@ def is_marked(run: fedsim.Run) -> bool:
     return any("not deterministic" in line for line in make_report([run]).warnings)
 
 
+def is_stacked(model: nn.Module, pool: dict[str, bool]) -> bool:
+    ways = set()
+    simulate(model, pool=pool, observer=lambda sim: ways.add(sim.pool.how_trained))
+    return ways == {"in stacks, by vmap"}
+
+
 def test_fused_attention_is_strict_and_has_no_mark() -> None:
     assert not is_marked(simulate(network(Late(99), nn.Dropout()), pool=FUSED))
     assert set(MODES) == {STRICT}
@@ -64,12 +73,13 @@ def test_fused_attention_is_strict_and_has_no_mark() -> None:
 @pytest.mark.parametrize("kind", ["one by one", "stacks", "private"])
 def test_a_rejected_task_is_repeated_from_its_inputs(kind: str, caplog) -> None:
     layers = [nn.BatchNorm1d(6, momentum=None), nn.Dropout()] if kind == "one by one" else []
-    model, method = network(*layers, Late(4)), FedAvg if kind == "private" else Scaffold
+    first = 8 if kind == "stacks" else 4  # the trial of stacks makes four passes
+    model, method = network(*layers, Late(first)), FedAvg if kind == "private" else Scaffold
     more = {"privacy": fedsim.ExampleNoise()} if kind == "private" else {}
     plain, repeated = (simulate(model, method(rule()), pool=pool, **more) for pool in ({}, FUSED))
     assert_same_model(repeated, plain)
     assert repeated.guarantee == plain.guarantee
-    assert (MODES.count(STRICT), is_marked(plain), is_marked(repeated)) == (4, False, True)
+    assert (MODES.count(STRICT), is_marked(plain), is_marked(repeated)) == (first, False, True)
     assert caplog.text.count("no deterministic implementation") == 1
 
 
@@ -128,3 +138,53 @@ def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(ki
     assert caplog.text.count("GPU runs rounded otherwise") == expected
     assert sum("GPU runs rounded otherwise" in line for line in make_report([resumed]).warnings) == expected
     assert is_marked(resumed) == (kind == "fused")
+
+
+def test_a_resumed_run_gives_busy_workers_the_same_stacks(tmp_path: Path, monkeypatch) -> None:
+    stacks, submit = [], InlinePool.submit
+
+    def noted(pool: InlinePool, tasks: list[TaskInput]) -> None:
+        stacks.append([task.id for task in tasks])
+        submit(pool, tasks)
+
+    monkeypatch.setattr(InlinePool, "submit", noted)
+    monkeypatch.setattr(InlinePool, "trains_in_background", True)
+    monkeypatch.setattr(InlinePool, "ready", lambda *_: {})
+    model, settings = network(nn.GELU()), {"clients": 6, "cohort": 6}
+    whole, expected = simulate(model, FedBuff(rule(), buffer_size=2), **settings), stacks.copy()
+    stacks.clear()
+    with pytest.raises(Interrupted):
+        simulate(model, FedBuff(rule(), buffer_size=2), out=tmp_path / "run", observer=interrupt, **settings)
+    assert_same_model(
+        simulate(model, FedBuff(rule(), buffer_size=2), out=tmp_path / "run", resume=True, **settings), whole
+    )
+    assert stacks == expected
+
+
+@pytest.mark.parametrize(
+    ("pool", "flags"), [({}, (WARNS, False)), (FUSED, (STRICT, True)), ({"deterministic": False}, (0, True))]
+)
+def test_the_trial_of_stacks_has_the_flags_of_the_training(pool: dict[str, bool], flags: tuple[int, bool]) -> None:
+    seen = set()
+
+    class Noting(nn.Module):
+        def forward(self, x: Tensor) -> Tensor:
+            if x.device == DEVICE and self.training:
+                seen.add((torch.get_deterministic_debug_mode(), torch.backends.cuda.mem_efficient_sdp_enabled()))
+            return x
+
+    assert is_stacked(network(Noting()), pool)
+    assert seen == {flags}
+
+
+def test_an_operation_that_the_strict_mode_rejects_does_not_rule_out_stacks() -> None:
+    assert is_stacked(network(Late(0)), FUSED)
+    assert MODES[:2] == [STRICT, WARNS]
+
+
+def test_the_rounding_of_tf32_does_not_rule_out_stacks() -> None:
+    class Rounding(nn.Module):
+        def forward(self, x: Tensor) -> Tensor:
+            return x * 1.01 if x.device == DEVICE and torch.backends.cudnn.allow_tf32 and len(x) > 2 else x
+
+    assert is_stacked(network(Rounding()), {"deterministic": False})
