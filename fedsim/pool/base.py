@@ -102,7 +102,8 @@ class Pool(ABC):
 
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""
-        return {"name": self.name, "group": self.group}
+        # The number of a GPU is not in the identity, because it changes no result.
+        return {"name": self.name, "group": self.group} | ({"device": self.device} if ":" in self.device else {})
 
     def _assistance(self) -> Assistance:
         """Return what this pool contributes to the evaluations of its next run."""

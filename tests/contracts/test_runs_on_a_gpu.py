@@ -22,7 +22,8 @@ from fedsim.core.gpu import reproducible
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
-from fedsim.problems.torch_modules.modules import copy_to_device
+from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
+from fedsim.runs.trained import prediction
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.sweeps.gpus import GpuShares
 
@@ -198,3 +199,27 @@ def test_either_way_to_set_the_precision_of_convolutions_is_restored() -> None:
             assert cudnn.conv.fp32_precision == precision
     finally:
         cudnn.conv.fp32_precision = before
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+def test_an_evaluation_gets_an_aligned_copy_of_the_bias_of_attention(dtype: torch.dtype) -> None:
+    attention = nn.MultiheadAttention(4, 2, dtype=dtype)
+    with second_device():
+        there, vector = copy_to_device(attention, DEVICE), torch.arange(14, dtype=dtype).to(DEVICE)
+        there.in_proj_bias.data = vector[2:]
+        with evaluation_mode(there):
+            assert there.in_proj_bias.data_ptr() % (4 * dtype.itemsize) == 0
+            assert there.in_proj_bias.tolist() == list(range(2, 14))
+        assert there.in_proj_bias.data_ptr() == vector[2:].data_ptr()
+
+
+@pytest.mark.repeats_except(1)
+@pytest.mark.parametrize(("gpus", "expected"), [(2, "cuda:1"), (1, "cuda"), (0, "cpu")])
+def test_a_run_from_python_predicts_on_its_gpu_if_the_machine_has_it(gpus: int, expected: str, monkeypatch) -> None:
+    run = simulate({"model": nn.Linear(4, 3)}, InlinePool())
+    pool = RayPool(device="cuda:1")
+    run.manifest.update(pool=pool.description(), execution=pool.identity())
+    run.config.pop("pool", None)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: gpus > 0)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    assert prediction._device_of(run) == expected

@@ -88,13 +88,32 @@ def warn_of_evaluation_mode(module: nn.Module) -> tuple[str, ...]:
 def evaluation_mode(module: nn.Module) -> Iterator[None]:
     """A context in which the module is in evaluation mode, without gradients, and with seeded random generators."""
     modes = [(part, part.training) for part in module.modules()]
+    device = next((each.device for each in module.parameters()), None)
+    misaligned = [(bias, bias.data) for bias in _misaligned_biases(module, device)]
     module.eval()
     try:
-        with torch.no_grad(), seeded(0, next((each.device for each in module.parameters()), None)):
+        for bias, view in misaligned:
+            bias.data = view.clone()
+        with torch.no_grad(), seeded(0, device):
             yield
     finally:
         for part, training in modes:
             part.training = training
+        for bias, view in misaligned:
+            bias.data = view
+
+
+def _misaligned_biases(module: nn.Module, device: torch.device | None) -> list[Tensor]:
+    """Return the biases of attention at which torch's fast path for evaluations would end the process on a GPU.
+
+    It reads them in pieces of four numbers (``transform_bias_rescale_qkv`` in ``attention.cu``), but a view of a flat
+    vector may begin anywhere. Turning that path off would change the outputs at padded positions.
+    """
+    if device is None or device.type == "cpu":
+        return []
+    layers = (part for part in module.modules() if isinstance(part, nn.MultiheadAttention))
+    biases = (each for layer in layers for each in layer.parameters(recurse=False) if each.ndim == 1)
+    return [each for each in biases if each.data_ptr() % (4 * each.element_size())]
 
 
 def computing_in(precision: str, device: torch.device) -> AbstractContextManager[Any]:

@@ -125,11 +125,11 @@ def predict(
 
 def _device_of(run: TrainedRun) -> str:
     """Return the device on which a run was trained, if this machine has it."""
-    execution = run.manifest.get("execution")
-    used = execution.get("device") if isinstance(execution, Mapping) else None
-    for each in (section_of(run.config, "pool").get("device"), used):
-        with suppress(ConfigError):
-            return available_device("device", each)
+    # A run from Python has the number of its GPU only in the first of these.
+    for section in (run.manifest.get("pool"), section_of(run.config, "pool"), run.manifest.get("execution")):
+        if isinstance(section, Mapping):
+            with suppress(ConfigError):
+                return available_device("device", section.get("device"))
     return "cpu"
 
 
