@@ -178,9 +178,7 @@ def _action_for(
         check_free(path, overwrite=True)
         return Action.REPLACE
     stored = load(path) if complete else load_unfinished(path)
-    with stored_kernel(assembly.pool, None if complete and not has_final_state(stored) else path):
-        identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
-    identity |= RecordMaker(assembly, assembly.config).entries(assembly.config) | initial_entry(assembly)
+    identity = identity_beside(stored, assembly)
     old_manifest = stored.manifest
     settings = setting_changes(stored, assembly.config, identity)
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
@@ -230,6 +228,13 @@ def _only_processor_differs(old: Mapping[str, Any], new: Mapping[str, Any]) -> b
         return {**identity, **dict.fromkeys(PROCESSOR), "execution": execution}
 
     return processor(old) != processor(new) and not differences(without_processor(old), without_processor(new))
+
+
+def identity_beside(stored: Run, assembly: Assembly) -> dict[str, Any]:
+    """Return the identity of a planned run, without its data, to compare it with that of a stored run."""
+    with stored_kernel(assembly.pool, None if stored.finished and not has_final_state(stored) else stored.path):
+        identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
+    return identity | RecordMaker(assembly, assembly.config).entries(assembly.config) | initial_entry(assembly)
 
 
 def initial_entry(assembly: Assembly) -> dict[str, str]:

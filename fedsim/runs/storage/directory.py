@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import stat
 import time
 from collections.abc import Collection, Mapping
@@ -30,7 +31,7 @@ from fedsim.core.files import (
 from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.outputs import is_output
 from fedsim.pool.job import warn_if_temporary
-from fedsim.runs.loading import MARKER
+from fedsim.runs.loading import MARKER, is_complete
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -263,12 +264,20 @@ def check_free(path: Path, overwrite: bool) -> None:
         if not any(path.iterdir()):
             return
         if not overwrite:
-            raise ConfigError(f"out={path}: exists already, give another directory or overwrite=true")
+            line = f"out={path}: exists already, give another directory or overwrite=true"
+            if (path / MARKER).is_file() and not is_complete(path):
+                line += f"; its run is unfinished: {resume_command(path)} continues it, or in Python resume=True"
+            raise ConfigError(line)
         why = _reason_to_keep(path)
     except OSError as error:
         raise ConfigError(f"out={path}: cannot be used: {error.strerror}") from None
     if why:
         raise ConfigError(f"out={path}: {why}, so overwrite=true will not delete it")
+
+
+def resume_command(path: Path) -> str:
+    """Return the command that continues the run in a directory, for a message."""
+    return f"fedsim resume {shlex.quote(str(path))}"
 
 
 def _reason_to_keep(path: Path) -> str:
