@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from fedsim.core.errors import ConfigError
-from fedsim.core.process.resources import usable_memory
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.process.resources import enforced_memory, job_memory
 
 COPIES_OF_TEXT = 4
 """Reading a file of text takes at least this many times its unpacked size in memory."""
@@ -14,11 +14,11 @@ COPIES_OF_TEXT = 4
 def memory_limit() -> float:
     """Return the bytes that this process may use: those of the machine or container, or of ``ulimit``."""
     if sys.platform == "win32":
-        return usable_memory()
+        return enforced_memory()
     import resource
 
     limits = [resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    return min([usable_memory(), *(each for each in limits if each != resource.RLIM_INFINITY)])
+    return min([enforced_memory(), *(each for each in limits if each != resource.RLIM_INFINITY)])
 
 
 def check_fits(where: str, what: str, size: float, remedy: str = "use a part of the data") -> None:
@@ -26,6 +26,11 @@ def check_fits(where: str, what: str, size: float, remedy: str = "use a part of 
     if size > (limit := memory_limit()):
         raise ConfigError(
             f"{where}: {what} need at least {size / 1e9:.1f} GB of memory, and there are {limit / 1e9:.1f} GB; {remedy}"
+        )
+    if size > (granted := job_memory()):
+        warn_once(
+            f"{where}: {what} need at least {size / 1e9:.1f} GB of memory, and this job has {granted / 1e9:.1f} GB; "
+            f"request more, or {remedy}"
         )
 
 

@@ -21,7 +21,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.process import cores
+from fedsim.core.process import cores, usable_memory
 from fedsim.pool.job import job_address
 
 CONNECT_SECONDS = 5.0
@@ -125,6 +125,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             folder = stack.enter_context(private_folder()) + RAY_FOLDER
             stack.enter_context(token_required())
             stack.enter_context(without_dashboard())
+            stack.enter_context(_limited_object_store())
             # Each worker reserves a core. So if there are more workers than cores, Ray must assume more cores.
             settings |= {"address": "local", "num_cpus": max(workers or 0, cores()), "_temp_dir": folder}
         else:
@@ -193,6 +194,22 @@ def without_dashboard() -> Iterator[None]:
         yield
     finally:
         node.start_api_server = start
+
+
+@contextlib.contextmanager
+def _limited_object_store() -> Iterator[None]:
+    """Context in which a new Ray takes its share of a job's memory for the object store, and not of the machine's.
+
+    With the argument ``object_store_memory``, Ray would skip its other limits, such as the size of ``/dev/shm``.
+    """
+    constants: Any = import_module("ray._private.ray_constants")
+    largest = constants.DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES
+    share = constants.DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * usable_memory()
+    constants.DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES = int(min(largest, share))
+    try:
+        yield
+    finally:
+        constants.DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES = largest
 
 
 def endpoints(ray: Any) -> list[tuple[str, int]]:

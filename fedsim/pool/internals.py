@@ -6,7 +6,9 @@ All but ``ray.cloudpickle`` are used by :mod:`fedsim.pool.connection` and :mod:`
 NAMES = {
     "ray._private.gcs_utils": "create_gcs_channel",
     "ray._private.node": "Node",
-    "ray._private.ray_constants": "ENABLE_RAY_CLUSTER",
+    "ray._private.ray_constants": (
+        "DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES DEFAULT_OBJECT_STORE_MEMORY_PROPORTION ENABLE_RAY_CLUSTER"
+    ),
     "ray._private.services": "canonicalize_bootstrap_address find_gcs_addresses",
     "ray._private.worker": "global_worker",
     "ray._raylet": "AuthenticationMode AuthenticationTokenLoader Config get_authentication_mode",

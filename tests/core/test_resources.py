@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.core.process import cores, resources
+from fedsim.core.errors import ConfigError
+from fedsim.core.process import cores, resources, usable_memory
+from fedsim.core.repeats import run_warnings
+from fedsim.data.limits import check_fits
 
 
 @pytest.fixture
@@ -58,3 +61,38 @@ def test_the_quota_of_control_groups_counts(own: str, files: dict[str, str], exp
         if name.endswith("cfs_quota_us"):
             (eight / name).with_name("cpu.cfs_period_us").write_text("100000")
     assert cores() == expected
+
+
+@pytest.fixture
+def job(eight: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The empty environment of a process on a machine with 8,000 MiB."""
+    monkeypatch.setattr(resources, "total_memory", lambda: 8000 * 2**20)
+    monkeypatch.setattr(os, "environ", environment := {})
+    return environment
+
+
+@pytest.mark.parametrize(
+    ("variables", "mebibytes"),
+    [
+        ({"MEM_PER_NODE": "3000", "CPUS_ON_NODE": "2"}, 3000),
+        ({"MEM_PER_CPU": "500", "CPUS_ON_NODE": "4", "CPUS_PER_TASK": "2"}, 2000),
+        ({"MEM_PER_GPU": "700", "GPUS_ON_NODE": "2"}, 1400),
+        ({"MEM_PER_NODE": "0"}, 8000),
+        ({"MEM_PER_NODE": "64000"}, 8000),
+        ({"MEM_PER_NODE": "lots", "MEM_PER_CPU": "500"}, 8000),
+    ],
+)
+def test_a_jobs_memory_counts(variables: dict[str, str], mebibytes: int, job: dict[str, str]) -> None:
+    job |= {f"SLURM_{name}": value for name, value in variables.items()}
+    assert usable_memory() == mebibytes * 2**20
+
+
+def test_data_beyond_a_jobs_memory_get_a_warning_and_beyond_the_machines_an_error(job: dict[str, str]) -> None:
+    job["SLURM_MEM_PER_NODE"] = "1000"
+    with run_warnings() as warned:
+        check_fits("data.path=a", "its arrays", 1e9)
+        assert not warned
+        check_fits("data.path=a", "its arrays", 2e9)
+        assert "need at least 2.0 GB of memory, and this job has 1.0 GB" in "".join(warned)
+    with pytest.raises(ConfigError, match=r"there are 8\.4 GB"):
+        check_fits("data.path=a", "its arrays", 9e9)

@@ -69,9 +69,11 @@ def test_a_private_ray_answers_its_own_processes_only(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SLURM_CPUS_PER_TASK", "1")
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "1000")
     monkeypatch.setattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER", True)  # as outside of tests
     pool = opened()
     assert ray.cluster_resources()["CPU"] == 1  # a worker for each core of the job, not of the machine
+    assert ray.cluster_resources()["object_store_memory"] <= 0.3 * 1000 * 2**20
     pool.submit([task_input(0)])
     assert checked(pool.result(0)).steps == 1
     own = {process.pid: process.name() for process in psutil.Process().children(recursive=True)}

@@ -13,6 +13,13 @@ from pathlib import Path
 JOB_CORES = ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE")
 """Environment variables in which a cluster's scheduler states how many cores a job has."""
 
+JOB_MEMORY = (
+    ("SLURM_MEM_PER_NODE",),
+    ("SLURM_MEM_PER_CPU", "SLURM_CPUS_ON_NODE"),
+    ("SLURM_MEM_PER_GPU", "SLURM_GPUS_ON_NODE"),
+)
+"""Environment variables whose product is the memory of a job on this machine, in MiB; 0 stands for all of it."""
+
 PROCESS_GROUPS = Path("/proc/self/cgroup")
 """On Linux, the file that lists the control groups of this process."""
 
@@ -71,6 +78,21 @@ def total_memory() -> float:
 
 def usable_memory() -> float:
     """Return how many bytes this process may use. Containers and jobs on a cluster often get a part of the memory."""
+    return min(enforced_memory(), job_memory())
+
+
+def job_memory() -> float:
+    """Return the bytes that a cluster's scheduler has given this job on this machine; infinity outside of a job."""
+    limits = [math.inf]
+    for names in JOB_MEMORY:
+        factors = [os.environ.get(name, "") for name in names]
+        if all(each.isdecimal() and int(each) > 0 for each in factors):
+            limits.append(math.prod(map(int, factors)) * 2**20)
+    return min(limits)
+
+
+def enforced_memory() -> float:
+    """Return the bytes that the machine and the control groups allow. Not every cluster enforces a job's memory."""
     limits = [total_memory()]
     for group in _groups("memory"):
         for name in ("memory.max", "memory.limit_in_bytes"):
