@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 import os
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
@@ -28,6 +27,7 @@ from fedsim.core.repeats import run_warnings
 from fedsim.data.dataset import Dataset
 from fedsim.data.reading import Reading, applied_readings
 from fedsim.data.tables.folders import matches
+from fedsim.sweeps.temporary import temporary_folder
 
 __all__: list[str] = []
 
@@ -43,8 +43,8 @@ def sharing_data() -> Iterator[None]:
     """Context of a command whose runs share their data."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # each run then loads its own
-            folder = tempfile.TemporaryDirectory(prefix="fedsim-data-", ignore_cleanup_errors=True)
-            stack.callback(DATA_FOLDER.reset, DATA_FOLDER.set(Path(stack.enter_context(folder))))
+            folder = stack.enter_context(temporary_folder("fedsim-data-"))
+            stack.callback(DATA_FOLDER.reset, DATA_FOLDER.set(folder))
         yield
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.repeats import run_warnings
 from fedsim.data import loading
-from fedsim.sweeps import member_process
+from fedsim.sweeps import member_process, temporary
 from fedsim.sweeps.shared_data import DATA_FOLDER, sharing_data, with_shared_data
 
 SMALL = ["clients=2", "cohort=2", "rounds=1", "partition=iid", "model.hidden=4"]
@@ -69,14 +71,14 @@ def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest
     alone = prepared(*TABLE)
     monkeypatch.setattr(loading, "content_sha256", hashing := Mock(wraps=loading.content_sha256))
     with sharing_data():
-        temporary = DATA_FOLDER.get()
+        shared = DATA_FOLDER.get()
         for _ in range(3):
             problem = prepared(*TABLE)
             assert problem.data_sha256() == alone.data_sha256()
             assert problem.train_x.equal(alone.train_x)
             problem.train_x.zero_()
     assert hashing.call_count == 1
-    assert not temporary.exists()
+    assert not shared.exists()
 
 
 @pytest.mark.repeats
@@ -90,6 +92,28 @@ def test_an_edited_file_counts_from_the_next_command(path: str) -> None:
     with sharing_data():
         after = prepared(*words).data_sha256()
     assert before != after == prepared(*words).data_sha256()
+
+
+def test_only_the_data_of_killed_commands_are_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    code = "import runpy, sys\nwith runpy.run_path(sys.argv[1])['temporary_folder']('fedsim-data-') as folder:\n"
+    words = [sys.executable, "-uc", code + "    print(folder); input()", temporary.__file__]  # imports no torch
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as command:
+        folder = Path(command.stdout.readline().strip())
+        (folder / "examples").touch()
+        with sharing_data():
+            assert (folder / "examples").exists()
+        command.kill()
+        command.wait()
+    (of_earlier_release := tmp_path / "fedsim-data-old").mkdir()
+    with monkeypatch.context() as other_machine:
+        other_machine.setattr("socket.gethostname", lambda: "another")
+        with sharing_data():
+            assert (folder / "examples").exists()
+    with sharing_data():
+        assert not folder.exists()
+    assert list(tmp_path.glob("fedsim-data-*")) == [of_earlier_release]
 
 
 def test_a_users_source_may_depend_on_the_seed() -> None:
