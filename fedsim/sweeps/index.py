@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import json
 import os
@@ -48,7 +49,8 @@ class Index:
 
     It has a row for each run in the folder of the sweep: the members, and the runs of earlier sweeps. The status of a
     run is ``waiting``, ``running``, ``complete``, ``failed``, or ``stopped`` if it can be resumed. The tuning of a
-    study also has ``paused`` and ``pruned``.
+    study also has ``paused`` and ``pruned``. Other commands may work on the folder at the same time, so the state of
+    unfinished runs is read from their files for each write.
 
     Args:
         folder: folder of the sweep.
@@ -59,20 +61,17 @@ class Index:
     def __init__(self, folder: Path, overrides: Sequence[str]) -> None:
         keys = [each.partition("=")[0].lstrip("+~") for each in overrides]
         keys = [key for key in keys if key.partition(".")[0] not in EXECUTION_KEYS and not key.startswith("hydra")]
-        other_columns = {*FIRST_COLUMNS, "objective", *RESULT_COLUMNS, *LAST_COLUMNS}
-        earlier_keys = [
-            name
-            for name in _read_header(folder / "index.csv")
-            if name not in other_columns and not name.startswith("final_")
-        ]
         self.folder = folder
-        self.settings = list(dict.fromkeys([*earlier_keys, *keys]))
-        """Keys of the settings that have a column, including those of earlier sweeps in the folder."""
+        self.settings = list(dict.fromkeys([*_stored_keys(folder), *keys]))
+        """Keys of the settings that have a column, including those of other sweeps in the folder."""
         self._rows: dict[str, dict[str, Any]] = {}
         """The values of each run by column, by the name of the run."""
-        self._unfinished: set[str] = set()
-        """Names of runs that are not members, and were unfinished at the last write. They are read again for the next
-        write, because another process may continue them."""
+        self._configs: dict[str, tuple[Mapping[str, Any], Mapping[str, str]]] = {}
+        """The settings and choices of each run."""
+        self._outdated: dict[str, int | None] = {}
+        """For each unfinished run, the time of a manifest that it will replace, as with a larger budget."""
+        self._started: set[str] = set()
+        """The runs that this command runs now. Their processes may not have locked their folders yet."""
         self._last_write, self._has_warned = 0.0, False
 
     def add(self, name: str, config: Mapping[str, Any], choices: Mapping[str, str], status: str) -> None:
@@ -84,30 +83,38 @@ class Index:
             choices: the name of the choice in each group, such as ``{"strategy": "fedavg"}``.
             status: status of the run, see :class:`Index`.
         """
-        row = {
-            key: choices.get(key) if key in GROUPS else find_setting(config, todays_key(key, config, choices))
-            for key in self.settings
-        }
+        row = _settings_of(config, choices, self.settings)
         row |= {"member": name, "seed": config.get("seed"), "strategy": choices.get("strategy")}
         self._rows[name] = {**row, "config_sha256": config_sha256(config), "path": str(self.folder / name)}
+        self._configs[name], self._outdated[name] = (config, choices), _manifest_time(self.folder / name)
         self.set(name, status=status)
 
     def set(self, name: str, **columns: Any) -> None:
         """Change columns of a run. With ``status="complete"``, also read the results from the run's files."""
         results = _read_results(self.folder / name) if columns.get("status") == "complete" else {}
         self._rows[name] |= {**columns, **results}
+        if columns.get("status") == "running":
+            self._started.add(name)
+        elif "status" in columns:
+            self._started.discard(name)
 
     def write_if_due(self) -> None:
         """Write both files, unless they were written less than ``WRITE_SECONDS`` ago."""
         if time.monotonic() - self._last_write > WRITE_SECONDS:
-            self.write()
+            self._read_folder()
+            self._write_files()
 
     def write(self) -> None:
         """Write both files, each completely or not at all. Print a warning the first time that this fails."""
+        self._read_folder()
+        self._write_files()
+        while self._read_folder():  # these files may have replaced newer ones of a command that has ended since
+            self._write_files()
+
+    def _write_files(self) -> None:
         import pyarrow.csv
         import pyarrow.parquet
 
-        self._add_other_runs()
         for kind, write_table in (("parquet", pyarrow.parquet.write_table), ("csv", pyarrow.csv.write_csv)):
             content = pyarrow.BufferOutputStream()
             write_table(self._table(_no_formula if kind == "csv" else lambda value: value), content)
@@ -120,23 +127,37 @@ class Index:
                 self._has_warned = True
         self._last_write = time.monotonic()
 
-    def _add_other_runs(self) -> None:
-        """Add or update the rows of runs in the folder that are not members of this sweep."""
+    def _read_folder(self) -> bool:
+        """Add what other commands have done in the folder, and return whether this has changed the table."""
+        before = self._state()
+        if keys := [key for key in _stored_keys(self.folder) if key not in self.settings]:
+            self.settings += keys
+            for name, (config, choices) in self._configs.items():
+                self._rows[name] |= _settings_of(config, choices, keys)
         for marker in sorted(self.folder.glob(f"*/{MARKER}")):
-            path = marker.parent
-            if path.name in self._rows and path.name not in self._unfinished:  # a member, or a complete run
-                continue
-            try:
-                run = load(path)
-                choices = dict(run.manifest["choices"])
-            except (FedsimError, ValueError, TypeError, KeyError):
-                continue
-            if is_complete(path):
-                self.add(path.name, run.config, choices, "complete")
-                self._unfinished.discard(path.name)
-            else:
-                self.add(path.name, run.config, choices, "running" if in_use(path) else pause_status(path) or "stopped")
-                self._unfinished.add(path.name)
+            with contextlib.suppress(FedsimError, OSError, ValueError, TypeError, KeyError):  # no readable run
+                self._read_run(marker.parent)
+        return self._state() != before
+
+    def _state(self) -> tuple[int, list[str]]:
+        return len(self.settings), [row["status"] for row in self._rows.values()]
+
+    def _read_run(self, path: Path) -> None:
+        """Add or update the row of a run, unless it is complete or this command runs it."""
+        name = path.name
+        if name not in self._rows:
+            run = load(path)
+            self.add(name, run.config, dict(run.manifest["choices"]), "stopped")
+            self._outdated[name] = None
+        if name in self._started or self._rows[name]["status"] == "complete":
+            return
+        if is_complete(path):
+            if _manifest_time(path) != self._outdated[name]:
+                self._rows[name] |= {"status": "complete", **_read_results(path)}
+        elif in_use(path):
+            self._rows[name]["status"] = "running"
+        elif self._rows[name]["status"] != "failed":
+            self._rows[name]["status"] = pause_status(path) or "stopped"
 
     def _table(self, cell: Callable[[Any], Any]) -> pa.Table:
         import pyarrow as pa
@@ -147,6 +168,27 @@ class Index:
         names = [*FIRST_COLUMNS, *self.settings, *objective, *RESULT_COLUMNS, *metrics, *LAST_COLUMNS]
         columns = {name: _with_one_type([row.get(name) for row in rows]) for name in dict.fromkeys(names)}
         return pa.table({cell(name): [*map(cell, values)] for name, values in columns.items()})
+
+
+def _settings_of(config: Mapping[str, Any], choices: Mapping[str, str], keys: Sequence[str]) -> dict[str, Any]:
+    return {
+        key: choices.get(key) if key in GROUPS else find_setting(config, todays_key(key, config, choices))
+        for key in keys
+    }
+
+
+def _stored_keys(folder: Path) -> list[str]:
+    """Return the keys of the settings that have a column in the ``index.csv`` of a folder."""
+    others = {*FIRST_COLUMNS, "objective", *RESULT_COLUMNS, *LAST_COLUMNS}
+    return [name for name in _read_header(folder / "index.csv") if name not in others and not name.startswith("final_")]
+
+
+def _manifest_time(path: Path) -> int | None:
+    """Return when the run in a folder was completed; None if it has no manifest."""
+    try:
+        return (path / "manifest.json").stat().st_mtime_ns
+    except OSError:
+        return None
 
 
 def _no_formula(value: Any) -> Any:

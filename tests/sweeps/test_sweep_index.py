@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
@@ -18,6 +19,7 @@ from rich.console import Console
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
 from fedsim.runs.monitoring.progress import SweepProgress, shorten, time_left
+from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps.index import Index
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2"]
@@ -83,6 +85,42 @@ def test_index_is_whole_while_members_are_waiting_running_or_failed(folder: Path
     assert table["virtual_seconds"].isna().tolist() == [False, True, True, True]
     assert table.loc[0, ["virtual_seconds", "final_distance", "model_sha256"]].tolist() == [7.5, 0.25, "model"]
     assert {path.name for path in folder.iterdir()} == {"seed0", "index.csv", "index.parquet"}
+
+
+def test_index_has_what_other_jobs_have_done(folder: Path) -> None:
+    config, choices = compose_run(QUICK, folder)
+    names = ["done", "busy", "left", "failed", "untouched", "to_extend"]
+    RunDirectory.create("to_extend").close()
+    finished(folder / "to_extend", 1.0, 0.5)
+    index = Index(folder, ["seed=0,1"])
+    for name in names:
+        index.add(name, config, choices, "failed" if name == "failed" else "waiting")
+    for name in ("done", "left", "failed"):
+        RunDirectory.create(name).close()
+    finished(folder / "done", 7.5, 0.25)
+    Index(folder, ["local.lr=0.3"]).write()
+    with contextlib.closing(RunDirectory.create("busy")):
+        index.write()
+    table = pd.read_csv("index.csv", index_col="member").loc[names]
+    assert table["status"].tolist() == ["complete", "running", "stopped", "failed", "waiting", "waiting"]
+    assert table["final_distance"].dropna().to_dict() == {"done": 0.25}
+    assert set(table["local.lr"]) == {0.1}
+    index.write()
+    assert pd.read_csv("index.csv", index_col="member").loc["busy", "status"] == "stopped"
+
+
+def test_a_run_that_ends_during_the_last_write_is_complete(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    index = Index(folder, [])
+    index.add("other", *compose_run(QUICK, folder), "waiting")
+    RunDirectory.create("other").close()
+
+    def write_late(path: Path, chunks: list[bytes]) -> None:
+        finished(folder / "other", 7.5, 0.25)
+        path.write_bytes(b"".join(chunks))
+
+    monkeypatch.setattr("fedsim.sweeps.index.write", write_late)
+    index.write()
+    assert pd.read_csv("index.csv")["status"].tolist() == ["complete"]
 
 
 def test_values_of_several_kinds_become_texts(folder: Path) -> None:
