@@ -32,6 +32,7 @@ NOT_RUN = {
     r"pip install .*": "needs a registry; test_wheel.py installs a wheel and a git URL without one",
     r"source \.venv/bin/activate": "changes the reader's shell",
     r"ray job submit .*": "needs a job server; test_ray_jobs.py submits such commands to one",
+    r"sbatch .*": "needs Slurm; test_slurm.py runs this line on a cluster of one node",
     r"make board\b.*": "takes hours",
     r"fedsim data \w+ --download": "needs the internet",
     r"fedsim compare cifar10.*": "needs CIFAR-10 and weeks; test_cifar10_study.py runs it briefly on a stand-in",
