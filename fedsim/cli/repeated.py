@@ -10,10 +10,10 @@ from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs import Run, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.loading import MARKER
 from fedsim.runs.provenance.changes import setting_changes
-from fedsim.runs.provenance.identity import PROCESSOR, differences, with_files_of
+from fedsim.runs.provenance.identity import differences, with_files_of
 from fedsim.runs.storage.directory import InUseError, check_free, in_use, resume_command
 from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import Action, identity_beside
+from fedsim.sweeps.members import Action, identity_beside, only_processor_differs
 
 __all__: list[str] = []
 
@@ -55,10 +55,12 @@ def _difference(stored: Run, assembly: Assembly) -> str:
     identity = identity_beside(stored, assembly)
     if settings := setting_changes(stored, assembly.config, identity):
         return f"has other settings ({settings[0]})"
-    if stored.finished:  # the later jobs of an array may get any node
-        identity |= {key: stored.manifest.get(key) for key in PROCESSOR}
-    if changed := differences(stored.manifest, with_files_of(stored.manifest, identity)):
-        return f"was made with other code or versions ({'; '.join(changed)})"
+    identity = with_files_of(stored.manifest, identity)
+    changed = "; ".join(differences(stored.manifest, identity))
+    if changed and not only_processor_differs(stored.manifest, identity):
+        return f"was made with other code or versions ({changed})"
+    if changed and not stored.finished:  # the spare jobs of an array may get any node
+        return f"was started on another processor ({changed}), which Slurm's --constraint can request"
     if Inputs().has_other_data(assembly.config, assembly.choices, stored):
         return "was made with other data"
     return ""

@@ -203,7 +203,7 @@ def _action_for(
     if changed and pause_status(path):  # a pause must change no result, also on another kind of machine
         return Action.REPLACE
     if changed and not allow_changes:
-        if _only_processor_differs(old_manifest, with_files_of(old_manifest, identity)):
+        if only_processor_differs(old_manifest, with_files_of(old_manifest, identity)):
             if not any(path.glob("checkpoint/checkpoint-*")):  # a resume would start from the beginning, too
                 return Action.REPLACE
             raise OtherProcessorError(path, changed)
@@ -217,7 +217,7 @@ def _action_for(
     return Action.RESUME
 
 
-def _only_processor_differs(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+def only_processor_differs(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     """Return whether two identities differ only in the CPU or the model of the GPU, and the kernel that follows."""
 
     def processor(identity: Mapping[str, Any]) -> list[Any]:
