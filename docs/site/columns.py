@@ -11,6 +11,7 @@ from sphinx.pycode import ModuleAnalyzer
 from docs.site.markup import join, prose, table
 from fedsim.core import log
 from fedsim.runs.storage.assessment import site_table
+from fedsim.runs.storage.client_metrics import ClientMetrics
 from fedsim.runs.storage.summary import client_table
 
 TABLES = {"metrics": "METRIC_COLUMNS", "events": "EVENT_COLUMNS", "links": "LINK_COLUMNS"}
@@ -23,6 +24,7 @@ def pages() -> dict[str, str]:
     for name, constant in TABLES.items():
         parts += [f"## {name}", _described("\n".join(docstrings["", constant]), getattr(log, constant))]
     parts += ["## clients", _described(inspect.getdoc(client_table) or "", {})]
+    parts += ["## client_metrics", _described(inspect.getdoc(ClientMetrics.table) or "", {})]
     parts += ["## sites", _described(inspect.getdoc(site_table) or "", {})]
     return {"docs/reference/columns.md": join(*parts)}
 

@@ -99,6 +99,7 @@ figures of means over seeds with 95 % confidence intervals, and a panel for each
 figures with a panel for each group: its run with the lowest seed
   timeline         tasks of each client and versions of the model over time
   participation    updates applied from each client over time
+  client_metrics   a metric of each client against rounds (client_eval_every=5)
   partition        training examples of each class at each client
   topology         messages between peers
 

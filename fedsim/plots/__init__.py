@@ -7,11 +7,12 @@ figure that is as wide as a column of a paper::
 
 ``runs`` is a run directory, a folder with runs, a :class:`~fedsim.Run`, several of these, or a mapping from labels to
 any of these. Runs that differ only in their seed form a *group*. The functions in ``curves`` and ``distributions``
-draw a line for each group. Those in ``clients`` and ``timeline`` show the clients of one run.
+draw a line for each group. Those in ``clients``, ``client_curves`` and ``timeline`` show the clients of one run.
 Figures that show methods take :class:`StyleOptions`, and all follow the user's matplotlib style.
 """
 
 from fedsim.plots.calibration import calibration
+from fedsim.plots.client_curves import client_metrics
 from fedsim.plots.clients import participation, partition, topology
 from fedsim.plots.command import FIGURES, draw, main
 from fedsim.plots.curves import (
@@ -38,6 +39,7 @@ __all__ = [
     "StyleOptions",
     "calibration",
     "client_accuracy",
+    "client_metrics",
     "client_timeline",
     "consensus",
     "draw",

@@ -6,6 +6,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -17,6 +18,7 @@ from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.outputs import check_outputs
 from fedsim.plots.calibration import calibration
+from fedsim.plots.client_curves import chosen_metric, client_legend, client_metrics
 from fedsim.plots.clients import distinct_partitions, participation, partition, topology
 from fedsim.plots.curves import (
     XAxis,
@@ -42,7 +44,7 @@ from fedsim.plots.options import (
 )
 from fedsim.plots.panels import case_curves, case_looks
 from fedsim.plots.single_run import with_lowest_seed
-from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, prepare_for_colorbars, save, title_size
+from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, prepare_for_colorbars, save, share_y, title_size
 from fedsim.plots.text import CHARACTERS_PER_INCH, literal, wrapped
 from fedsim.plots.theme import magnification, setting
 from fedsim.plots.timeline import client_timeline, draw_timeline, timeline_legend
@@ -121,6 +123,15 @@ FIGURES: dict[str, FigureType] = {
         "final accuracy on held-out examples of clients",
         takes_metric=True,
         needs_clients=True,
+        options=LIMITS,
+    ),
+    "client_metrics": FigureType(
+        client_metrics,
+        "a metric of each client against rounds (client_eval_every=5)",
+        one_group=True,
+        takes_metric=True,
+        height=2.4,
+        minimum_width=2.2,
         options=LIMITS,
     ),
     "calibration": FigureType(calibration, "observed share against predicted probability", height=3, options=LIMITS),
@@ -244,6 +255,8 @@ def draw(
         groups = prefer_evaluated(groups)
     if name in ("consensus", "topology"):  # in a comparison with methods that have a server, only the peers are drawn
         groups = {label: runs for label, runs in groups.items() if runs[0].has_metric("consensus")} or groups
+    if kind.draw is client_metrics:
+        return _figure_of_clients(kind, groups, metric, looks, width, options)
     if kind.one_group:
         groups = without_references(groups)
         with _readable_records(groups):
@@ -268,6 +281,22 @@ def draw(
             explain(ax, lines if len(lines) > 1 or looks.legend else [], "", True, looks.legend)
             set_limits(ax, options)
     return figure_of(ax)
+
+
+def _figure_of_clients(
+    kind: FigureType, groups: Groups, metric: str | None, looks: Looks, width: float, options: CurveOptions
+) -> Figure:
+    """Return the curves of clients, with one metric and one y axis for all groups, which include the references."""
+    with _readable_records(groups):
+        metric = chosen_metric(with_lowest_seed(next(iter(groups.values()))), metric)
+        kind = replace(kind, draw=partial(client_metrics, metric=metric))
+        figure, panels = _figure_with_panels(kind, groups, looks, width, options)
+    share_y(panels, link=False)
+    for panel in panels:
+        set_limits(panel, options)
+    if looks.legend is not False:
+        add_legend(figure, client_legend(panels))
+    return figure
 
 
 def _figure_with_panels(

@@ -245,6 +245,15 @@ class Run:
         return self._table("clients")
 
     @cached_property
+    def client_metrics(self) -> pd.DataFrame:
+        """One row per client and evaluation of ``client_eval_every``; empty without it, and for runs before 0.9."""
+        if "client_metrics" not in self.in_memory and not any(self._file("client_metrics.parquet").glob("part-*")):
+            import pandas as pd
+
+            return pd.DataFrame({name: [] for name in ("round", "time", "updates", "client")})
+        return self._table("client_metrics")
+
+    @cached_property
     def sites(self) -> pd.DataFrame:
         """One row per natural client of the data, with the metrics on its test rows; empty without such clients."""
         if "sites" not in self.in_memory and not self._file("sites.parquet").exists():

@@ -119,6 +119,9 @@ class Account:
     def on_clock_advance(self, sim: AccountedRun) -> None:
         """Called before the virtual clock moves on. A deployment does not call it."""
 
+    def on_client_metrics(self, sim: AccountedRun, columns: dict[str, NDArray[np.float64]]) -> None:
+        """Called at each evaluation of ``client_eval_every``, with the metrics of the clients, ``[clients]`` each."""
+
     def on_instant_end(self, sim: AccountedRun) -> None:
         """Called after the evaluation of an instant, and before the limits are checked."""
 
@@ -203,6 +206,7 @@ class Accounts:
         self.on_transfer_end = overriding("on_transfer_end")
         self.on_availability = overriding("on_availability")
         self.on_clock_advance = overriding("on_clock_advance")
+        self.on_client_metrics = overriding("on_client_metrics")
         self.on_instant_end = overriding("on_instant_end")
         self.on_run_end = overriding("on_run_end")
         self.retired = overriding("retired")

@@ -43,9 +43,9 @@ from fedsim.simulation.personal_measure import (
     evaluate_clients,
     has_private_parameters,
     is_evaluated,
-    personal_measure,
     personal_summary,
     summary_of_clients,
+    with_personal_measure,
 )
 from fedsim.simulation.state import RunState, logger, weakly
 from fedsim.strategy import Reference, Strategy
@@ -169,8 +169,7 @@ class Evaluation:
                 _add_new(metrics, _view_metrics(self.sim, views, self._client_columns))
         if columns:
             if include_clients and self._clients_evaluated_at != moment:
-                _add_metrics(metrics, client_summary(columns, self.sim.problem), "the clients")
-                self._clients_evaluated_at = moment
+                self._add_clients(metrics, columns)
             _add_new(metrics, personal_summary(columns, self.sim.problem))
         if len(metrics) > len(self.latest):  # the last row lacks what is only measured at the end
             self.log.pop()
@@ -196,9 +195,14 @@ class Evaluation:
         ``own_``. The values are NaN for clients without held-out examples or without a personal model. The prefix
         ``personal_`` marks the personal measure. The result is empty if no client has held-out examples.
         """
-        columns = self._client_columns()
-        personal = {PERSONAL + name: values for name, values in personal_measure(columns).items()}
-        return columns | {name: values for name, values in personal.items() if name not in columns}
+        return with_personal_measure(self._client_columns())
+
+    def _add_clients(self, metrics: dict[str, float], columns: Columns) -> None:
+        """Add the summary of the clients' columns to the metrics of this moment, and pass them to the accounts."""
+        _add_metrics(metrics, client_summary(columns, self.sim.problem), "the clients")
+        self._clients_evaluated_at = self._moment()
+        for call in self.sim.accounts.on_client_metrics:
+            call(self.sim, columns)
 
     def _client_columns(self) -> Columns:
         """Return :meth:`per_client` without the personal measure."""
@@ -373,8 +377,7 @@ class Evaluation:
             self._deferred = partial(self._evaluate_views, progress, copies, other_metrics, optional, key)
             return
         if include_clients:
-            _add_metrics(other_metrics, client_summary(self._client_columns(), sim.problem), "the clients")
-            self._clients_evaluated_at = self._evaluated_at
+            self._add_clients(other_metrics, self._client_columns())
         if is_personal:
             optional = personal_summary(self._client_columns(), sim.problem) | optional
         self._evaluate_views(progress, views, other_metrics, optional, key)

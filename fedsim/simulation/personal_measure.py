@@ -77,20 +77,6 @@ def own_models(sim: RunState) -> Mapping[int, Tensor]:
     )
 
 
-def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
-    """Yield each client that has a personal model, and this model ``[d]``.
-
-    Personal models are the strategy's :meth:`~fedsim.Strategy.own_models`. If there are none, they are the current
-    model, completed with the private parameters of each client that has trained such parameters.
-    """
-    shared = sim.strategy.views(sim).get("global", sim.current)
-    models = own_models(sim) or dict.fromkeys(
-        sim.states_on_demand(PRIVATE), shared if shared.ndim == 1 else sim.current
-    )
-    for _, clients, model in clients_and_models(sim, models):
-        yield int(clients[0]), model
-
-
 def clients_and_models(
     sim: RunState, models: Tensor | Mapping[int, Tensor]
 ) -> Iterator[tuple[Problem, NDArray[np.int64], Tensor]]:
@@ -136,6 +122,11 @@ def personal_measure(columns: Columns) -> Columns:
         for name, shared in columns.items()
         if not name.startswith("own_")
     }
+
+
+def with_personal_measure(columns: Columns) -> Columns:
+    """Return the result of :func:`client_metrics`, followed by :func:`personal_measure` with its prefix."""
+    return columns | {PERSONAL + name: each for name, each in personal_measure(columns).items()} | columns
 
 
 def personal_summary(columns: Columns, problem: Problem) -> dict[str, float]:

@@ -68,6 +68,11 @@ class RunList(list[Run]):
         """One row per run and client."""
         return self._frames.joined("clients")
 
+    @property
+    def client_metrics(self) -> pd.DataFrame:
+        """One row per run, client and evaluation of ``client_eval_every``."""
+        return self._frames.joined("client_metrics")
+
     def curves(
         self, x: str = "time", metric: str | None = None, points: int | Sequence[float] | None = None
     ) -> pd.DataFrame:

@@ -27,6 +27,7 @@ from fedsim.flower.server.remote_tasks import RemoteRun
 from fedsim.flower.server.site_best import SiteBest
 from fedsim.problems.supervised import Supervised, metric_columns
 from fedsim.runs.site_records import NO_SITE_EVALUATES, named_clients
+from fedsim.runs.storage.client_metrics import client_metrics_of
 from fedsim.simulation.evaluation import Evaluation, Moment
 from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary, personal_summary
 from fedsim.simulation.state import logger
@@ -78,6 +79,8 @@ class SiteEvaluation(Evaluation):
             columns = super()._client_columns() if len(self.log) else {}
             names = self._summary(_Query(columns=columns, has_client_columns=True))
             self._change_rows(range(len(self.log)), dict.fromkeys(self.log.columns.keys() & names))
+            if curves := client_metrics_of(self.sim):
+                curves.clear()
 
     def add_node(self, client: int, has_own_data: bool, description: RecordDict) -> None:
         """Record whether a new node can evaluate, and warn if not."""
@@ -178,6 +181,9 @@ class SiteEvaluation(Evaluation):
                 query.counts.setdefault(f"{part}_samples", np.zeros(self.sim.clients, np.int64))[client] = count
             if query.row is not None:
                 self._change_rows(range(query.row, query.row + 1), self._summary(query))
+                if query.has_client_columns and (curves := client_metrics_of(self.sim)):
+                    progress = dict(zip(self.log.columns, self.log.rows(query.row)[0] or (), strict=False))
+                    curves.put(self.sim, progress, query.columns)
 
     def _read(self, node: int, reply: Message) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the metrics and counts in a reply. Names that the server's problem does not have are left out."""

@@ -163,7 +163,7 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         # Only before a checkpoint of fedsim 0.1.
         "rounds without noise": sim.strategy.publishes_noise_alone and sim.version < sim.round,
     }
-    if sim.evaluation.is_at_sites:
+    if sim.evaluation.is_at_sites or sim.evaluation.client_every:
         leaks[examples.CLIENT_METRICS] = True
     leaks |= dict.fromkeys(channel.inherited.not_covered, True)
     if channel.example_accountant is not None:

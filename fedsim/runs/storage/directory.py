@@ -39,8 +39,7 @@ if TYPE_CHECKING:
 MARKER_TEXT = b"A run of fedsim; overwrite=true may replace this directory.\n"
 
 APPENDED_TABLES = {"events": EVENT_COLUMNS, "links": LINK_COLUMNS}
-"""The tables to which parts are added during the run, with their columns. Other tables have one part, which is
-replaced."""
+"""The tables to which parts are added during the run, with their columns. Checkpoints lack their rows."""
 
 BEST = "best_"
 """Prefix of the files and folders of the best model. The rest of their names is that of the final model."""
@@ -50,12 +49,12 @@ LAST_FILES = ("model.safetensors", "summary.json", "manifest.json")
 
 RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.parquet", "checkpoint", "logs", "figures",
            "tensorboard", "own_models", "pretrained", "best_own_models", "best_pretrained",
-           "sites.parquet", "architectures", "best_architectures")  # fmt: skip
+           "sites.parquet", "client_metrics.parquet", "architectures", "best_architectures")  # fmt: skip
 """Names of all folders in a run directory."""
 
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
-    rf"|(metrics|events|clients|links|sites)\.parquet/{PART.pattern}"
+    rf"|(metrics|events|clients|links|sites|client_metrics)\.parquet/{PART.pattern}"
     r"|checkpoint/(identity\.json|signature|reserve|tracked|paused|pruned|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?(own_models|architectures)/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
@@ -186,6 +185,13 @@ class RunDirectory:
         folder = self.path / f"{name}.parquet"
         folder.mkdir(exist_ok=True)
         write(folder / PART_NAME.format(part), [parquet_bytes(table)], wait)
+
+    def delete_parts(self, name: str) -> None:
+        """Delete the parts of a table from the last to the first, so that it never has a gap, and then its folder."""
+        for file in sorted(_list_content(self.path, f"{name}.parquet").run_files, reverse=True):
+            file.unlink()
+        with contextlib.suppress(OSError):  # it may not exist, or have a file of the user
+            (self.path / f"{name}.parquet").rmdir()
 
     def append(self, name: str, log: Log) -> None:
         """Add a part to one of the ``APPENDED_TABLES``: the rows of ``log`` that are final and not on the disk yet."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +12,12 @@ from torch import Tensor
 
 from fedsim.core.budget import tensor_of
 from fedsim.problems.architectures import architectures_of, each_model, problem_of_client
+from fedsim.problems.sharing import PRIVATE
 from fedsim.runs.storage.directory import BEST
 from fedsim.runs.trained.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.personal_measure import personal_models
+from fedsim.simulation.personal_measure import clients_and_models, own_models
+from fedsim.simulation.state import RunState
 
 logger = logging.getLogger("fedsim")
 
@@ -102,6 +104,20 @@ class SavedModels:
             write_model(
                 folder / name, problem_of_client(self.sim.problem, client), tensor_of(model), self.frozen_sha256
             )
+
+
+def personal_models(sim: RunState) -> Iterator[tuple[int, Tensor]]:
+    """Yield each client that has a personal model, and this model ``[d]``.
+
+    Personal models are the strategy's :meth:`~fedsim.Strategy.own_models`. If there are none, they are the current
+    model, completed with the private parameters of each client that has trained such parameters.
+    """
+    shared = sim.strategy.views(sim).get("global", sim.current)
+    models = own_models(sim) or dict.fromkeys(
+        sim.states_on_demand(PRIVATE), shared if shared.ndim == 1 else sim.current
+    )
+    for _, clients, model in clients_and_models(sim, models):
+        yield int(clients[0]), model
 
 
 def _copy_own_models(sim: Simulation) -> dict[int, Any]:
