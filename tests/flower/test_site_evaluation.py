@@ -42,6 +42,9 @@ def test_sites_measure_their_test_parts_and_one_without_has_no_number(tmp_path, 
     assert (tuple(run.clients.samples), tuple(run.clients.test_samples)) == (ROWS, (20, 0, 22))
     assert run.metrics.client_accuracy.iloc[-1] == pytest.approx((first + last) / 2)
     assert run.metrics.evaluated_sites.fillna(0).tolist() == [2, 0, 2, 2]
+    curves = run.client_metrics.pivot(index="round", columns="client", values="accuracy")
+    assert curves.index.tolist() == [0, 2, 3]
+    np.testing.assert_allclose(curves.loc[3], [first, np.nan, last], rtol=1e-6)
     sent = {name: set(record) for name, record in replies[EVALUATE].items()}
     assert sent == {"metrics": {"loss", "accuracy"}, HELD_OUT: {"test"}}
     assert "client 1 is not evaluated: it has no held-out examples" in caplog.text
@@ -109,10 +112,14 @@ def test_each_row_gets_the_replies_about_its_model(tmp_path, settings):
         site_table(9, 30).to_csv(tmp_path / f"{site}/test.csv", index=False)
     (tmp_path / "server.csv").unlink()
     (tmp_path / "server.csv").symlink_to(tmp_path / "0")  # so all have the server's test set
-    rows = deployed(grid).metrics.dropna(subset="client_loss")
+    run = deployed(grid)
+    rows = run.metrics.dropna(subset="client_loss")
     assert len(rows) >= 3
     assert rows.evaluated_sites.iloc[-1] == 3
     np.testing.assert_allclose(rows.client_loss, rows.loss, rtol=1e-5)
+    replies = fedsim.load(run.path).client_metrics.dropna(subset="loss").merge(rows, on="time")
+    np.testing.assert_allclose(replies.loss_x, replies.loss_y, rtol=1e-5)
+    assert replies.groupby("time").size().tolist() == rows.evaluated_sites.tolist()
 
 
 @pytest.mark.slow
@@ -155,6 +162,8 @@ def test_numbers_of_the_servers_rows_are_deleted_when_a_node_brings_its_own(tmp_
     joins_late(grid, seconds=4.5)
     run = deployed(grid)
     assert np.isnan(run.metrics.client_accuracy[0])
+    kept = run.metrics.dropna(subset="client_accuracy").time.tolist()
+    assert fedsim.load(run.path).client_metrics.time.unique().tolist() == kept
     assert run.metrics.evaluated_sites.iloc[-1] == 3
     assert [run.clients.accuracy[2]] == pytest.approx(accuracies(run, tests))
 
@@ -167,6 +176,7 @@ def test_a_resumed_run_evaluates_at_the_sites(tmp_path, round):
     killed(grid, lambda run: run.round == round)
     run = deployed(grid)
     assert run.metrics.dropna(subset="client_loss")["round"].tolist() == [0, 2, 4]
+    assert run.client_metrics.dropna()["round"].tolist() == [0, 0, 0, 2, 2, 2, 4, 4, 4]
     assert run.clients.accuracy.tolist() == pytest.approx(accuracies(run, tests))
 
 
