@@ -57,7 +57,8 @@ def client_metrics(
     run = first_run(runs, "client_metrics")
     check_choice("x", x, _AXES)
     metric = chosen_metric(run, metric)
-    values = run.client_metrics.drop_duplicates([x, "client"], keep="last").pivot(index=x, columns="client")[metric]
+    rows = run.client_metrics.drop_duplicates([x, "client"], keep="last")
+    values = rows.pivot(index=x, columns="client", values=metric)
     drawn, is_few = axes_for(ax), len(values.columns) <= MAXIMUM_NAMED
     values = values.where(values.abs() < MAXIMUM_VALUE).dropna(axis="columns", how="all")
     if is_few:
@@ -112,7 +113,7 @@ def _names(run: Run) -> dict[int, str]:
 
 def _draw_each(ax: Axes, values: pd.DataFrame, names: dict[int, str], own: Axes | None) -> None:
     """Draw a line for each column, which is a client. Evaluations without its value are left out."""
-    for client, style in zip(values.columns, own_cycle(own, len(values.columns)), strict=True):
+    for client, style in zip(map(int, values.columns), own_cycle(own, len(values.columns)), strict=True):
         name, known = names.get(client, str(client)), values[client].dropna()
         line = group_line(client, f"client {name}" if name.isdigit() else name)
         line.set(data=(known.index, known.to_numpy()), **{"marker": "o" if len(known) == 1 else "none", **style})

@@ -258,14 +258,7 @@ def draw(
     if kind.draw is client_metrics:
         return _figure_of_clients(kind, groups, metric, looks, width, options)
     if kind.one_group:
-        groups = without_references(groups)
-        with _readable_records(groups):
-            figure, panels = _figure_with_panels(
-                kind, distinct_partitions(groups) if name == "partition" else groups, looks, width, options
-            )
-        if kind.legend is not None and looks.legend is not False:
-            add_legend(figure, kind.legend(panels))
-        return figure
+        return _figure_of_groups(kind, without_references(groups), looks, width, options)
     height = height / magnification() if height else kind.height if width <= 5.5 else 0.4 * width
     ax = new_figure(width, height).subplots()
     with _readable_records(groups):
@@ -281,6 +274,17 @@ def draw(
             explain(ax, lines if len(lines) > 1 or looks.legend else [], "", True, looks.legend)
             set_limits(ax, options)
     return figure_of(ax)
+
+
+def _figure_of_groups(kind: FigureType, groups: Groups, looks: Looks, width: float, options: CurveOptions) -> Figure:
+    """Return a figure with a panel for each group, and its legend."""
+    with _readable_records(groups):
+        if kind.draw is partition:
+            groups = distinct_partitions(groups)
+        figure, panels = _figure_with_panels(kind, groups, looks, width, options)
+    if kind.legend is not None and looks.legend is not False:
+        add_legend(figure, kind.legend(panels))
+    return figure
 
 
 def _figure_of_clients(

@@ -99,7 +99,8 @@ def test_a_resume_drops_the_rows_after_its_checkpoint(tmp_path, monkeypatch, eve
 @pytest.mark.repeats
 def test_a_checkpoint_without_the_table_gets_the_later_rows(tmp_path, monkeypatch):
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(ClientMetrics, "of", lambda sim: None)
+        earlier_release.setattr(ClientMetrics, "key", None)
+        earlier_release.setattr(ClientMetrics, "write", lambda *_: None)
         stopped_in(3, tmp_path, checkpoint=EVERY_INSTANT)
     assert fedsim.load(tmp_path).client_metrics.empty
     run = simulate(out=tmp_path, checkpoint=EVERY_INSTANT, resume=True)

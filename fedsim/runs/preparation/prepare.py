@@ -42,7 +42,6 @@ from fedsim.runs.preparation.server_examples import prepare_server_examples
 from fedsim.runs.preparation.step_times import time_local_rule
 from fedsim.runs.preparation.target import check_patience, check_target
 from fedsim.runs.preparation.uploads import check_uploads
-from fedsim.runs.storage.client_metrics import ClientMetrics
 from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.simulation import Stop
 from fedsim.simulation.bypasses import Bypasses
@@ -148,7 +147,7 @@ def complete(sim: Simulation, resumed: Any = None) -> None:
     if type(sim) is Simulation:  # subclasses measure their devices, and have rules of their own for real nodes
         check_devices(sim)
         check_endless(sim)
-    for kind in (OwnRounds, Bypasses, InitialStatistics, ClientMetrics):  # before the account that spends privacy
+    for kind in (OwnRounds, Bypasses, InitialStatistics):  # before the account in which tasks spend privacy
         if (account := kind.of(sim)) is not None:
             sim.add_account(account)
     prepare_privacy(sim, resumed)

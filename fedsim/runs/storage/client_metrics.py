@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,7 +11,6 @@ from typing_extensions import override
 
 from fedsim.core.arrow import from_numpy
 from fedsim.simulation.accounts import Account, AccountedRun
-from fedsim.simulation.engine import Simulation
 from fedsim.simulation.personal_measure import Columns, with_personal_measure
 
 if TYPE_CHECKING:
@@ -45,11 +44,6 @@ class ClientMetrics(Account):
         self._unwritten: list[Rows] | None = None
         """The blocks that the disk lacks; None if the whole table must be written."""
         self._parts = 0
-
-    @classmethod
-    @override
-    def of(cls, sim: AccountedRun) -> Self | None:
-        return cls() if isinstance(sim, Simulation) and sim.evaluation.client_every else None
 
     @override
     def on_client_metrics(self, sim: AccountedRun, columns: Columns) -> None:
