@@ -30,6 +30,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedsim.client.sgd import rate_of_client
 from fedsim.core.checks import MOST_ITERATIONS, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.problems.architectures import trains_part
@@ -149,7 +150,7 @@ class Inversion:
         elif change is not None:
             # With plain SGD: change = -rate * steps * mean gradient.
             rule = self._sim.strategy.jobs["train"]
-            rate = rule.rate(self._sim.round)
+            rate = rate_of_client(rule, client, self._sim.round)
             steps = float(np.max(rule.local_steps(np.array([client]), self._sim.samples[[client]])))
             self.updates[client] = _Update(client, start.clone(), -change / max(rate * steps, 1e-12))
 

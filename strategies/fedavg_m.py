@@ -98,6 +98,7 @@ class FedAvgMomentum(FedAvg):
         self, local: LocalSGD | None = None, beta: float = 0.1, weighting: str = "uniform", **settings: Any
     ) -> None:
         super().__init__(self.local_rule.wrapping(local, beta=beta), weighting, **settings)
+        self.jobs["train"].require_common_rate("the momentum is the mean update divided by it")
 
     def start(self, fed: Federation) -> None:
         """Set g^0 = 0."""

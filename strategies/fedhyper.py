@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -121,7 +121,9 @@ class FedHyper(FedAvg):
         super().__init__(HyperSteps.wrapping(local, step_bound=step_bound) if self.adapts_steps else local, **settings)
         self.jobs["train"] = self.jobs["train"].replace()  # a copy, because dispatch() changes its rate
         self.server_rate = HyperRate(self.server_lr, check_number("server_bound", server_bound, minimum=1))
-        self.local_rate = HyperRate(self.jobs["train"].lr, check_number("round_bound", round_bound, minimum=1))
+        self.jobs["train"].require_common_rate("FedHyper adapts this one rate")
+        first_rate = cast(float, self.jobs["train"].lr)
+        self.local_rate = HyperRate(first_rate, check_number("round_bound", round_bound, minimum=1))
 
     def start(self, fed: Federation) -> None:
         """Set Delta^{-1} = 0, so that the first round changes no rate."""

@@ -62,6 +62,7 @@ class FedNova(FedAvg):
     def __init__(self, local: LocalSGD | None = None, **settings: Any) -> None:
         super().__init__(local, **settings)
         self.jobs["train"].require_sgd("updates are divided by the weights of their gradients, which SGD alone defines")
+        self.jobs["train"].require_common_rate("updates are normalised by their steps, and not by their rates")
 
     def dispatch(self, fed: Federation, clients: NDArray[np.int64]) -> list[int]:
         """Note the momentum and the proximal weight of this round, which a subclass may change before its end."""

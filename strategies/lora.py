@@ -188,7 +188,7 @@ class LoRA(Synchronous):
         super().check_federation(fed)
         rule = self.rule
         smallest = min(self.ranks or [rule.rank])
-        rate = rule.lr * (rule.alpha / smallest) ** 2  # of the steps on W, because B is orthonormal
+        rate = np.max(rule.lr) * (rule.alpha / smallest) ** 2  # of the steps on W, because B is orthonormal
         if self.merge == "svd" and rule.uses_sgd and rule.alpha > smallest and rate > 0.25:
             logging.getLogger("fedsim").warning(
                 "strategy.alpha=%g: with merge=svd, clients of rank %d train as with the rate %.2g, and may diverge; "

@@ -44,6 +44,7 @@ class FedVARP(FedAvg):
 
     def __init__(self, local: LocalSGD | None = None, weighting: str = "uniform", **settings: Any) -> None:
         super().__init__(local, weighting, **settings)
+        self.jobs["train"].require_common_rate("the server scales the stored updates by it")
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:

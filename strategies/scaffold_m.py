@@ -96,6 +96,7 @@ class ScaffoldMomentum(Scaffold):
     ) -> None:
         rule = self.local_rule.wrapping(local, beta=beta)
         FedAvg.__init__(self, rule, weighting, server_lr, round, server)
+        rule.require_common_rate("the momentum is the mean update divided by it")
         self.beta = rule.beta
 
     def start(self, fed: Federation) -> None:

@@ -23,9 +23,11 @@ from fedsim.core.checks import (
     check_bool,
     check_choice,
     check_int,
+    check_length,
     check_number,
     check_optional_int,
     check_optional_number,
+    check_per_client,
 )
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable, is_fedsim
@@ -70,7 +72,7 @@ class LocalSGD(Overridable, Recorded):
     Another ``optimizer`` than SGD replaces the formula for ``v``. All gradients are those of :meth:`client_loss`.
 
     Args:
-        lr: learning rate.
+        lr: learning rate, one number or one per client.
         batch_size: examples in a mini-batch; None takes all examples of the client. The last batch of an epoch may be
             smaller.
         epochs: passes over the client's data, one number or one per client; a fraction is rounded up to whole steps.
@@ -89,7 +91,7 @@ class LocalSGD(Overridable, Recorded):
             ``DataLoader`` does. However, a client with fewer examples than one batch trains on all of them.
     """
 
-    lr: float = 0.1
+    lr: float | list[float] = 0.1
     batch_size: int | None = 10
     epochs: float | list[float] = 1.0
     steps: int | list[int] | None = None
@@ -162,7 +164,7 @@ class LocalSGD(Overridable, Recorded):
                     f"{name}.{each.name}={value}: has no effect without a type; write {each.name}: {each.type} = "
                     f"{value} and @dataclass above class {name}, or pass {each.name}={value} to the constructor"
                 )
-        self.lr = check_number("lr", self.lr, minimum=0)
+        self.lr = check_per_client("lr", self.lr, minimum=0)
         self.batch_size = check_optional_int("batch_size", self.batch_size, minimum=1, maximum=MAX_STEPS)
         if _is_list(self.epochs):
             self.epochs = [check_number("epochs", each, above=0, maximum=1e6) for each in self.epochs]
@@ -181,7 +183,7 @@ class LocalSGD(Overridable, Recorded):
         self.drop_last = check_bool("drop_last", self.drop_last)
         self.uploads = check_choice("uploads", self.uploads, ("delta", "model", "gradient"))
         if self.uploads == "gradient":
-            if not self.lr:
+            if not np.all(self.lr):
                 raise ConfigError("local.lr=0.0: must be > 0, clients upload their mean gradient")
             if self.momentum:
                 raise ConfigError(
@@ -210,13 +212,12 @@ class LocalSGD(Overridable, Recorded):
         """Reject settings that do not fit the number of clients.
 
         Raises:
-            ConfigError: if ``epochs`` or ``steps`` is a list of another length.
+            ConfigError: if ``lr``, ``epochs`` or ``steps`` is a list of another length.
         """
-        for key, value in (("epochs", self.epochs), ("steps", self.steps)):
-            if isinstance(value, list) and len(value) != clients:
-                raise ConfigError(f"local.{key}: {len(value)} numbers for {clients} clients; give one per client")
-        if self.lr > self.optimizer.largest_lr:
-            warn_once(f"local.lr={self.lr:g} is large for this optimizer, try 0.001 to 0.01")
+        for name in ("lr", "epochs", "steps"):
+            check_length(f"local.{name}", getattr(self, name), clients)
+        if (largest := np.max(self.lr)) > self.optimizer.largest_lr:
+            warn_once(f"local.lr={largest:g} is large for this optimizer, try 0.001 to 0.01")
 
     def prepare(self, problem: Any) -> None:
         """Check that the rule suits a problem, or add metrics to its evaluations by ``problem.add_metric``.
@@ -269,7 +270,12 @@ class LocalSGD(Overridable, Recorded):
         return processed
 
     def rate(self, round: int) -> float:
-        """Return the learning rate of a task that starts after ``round`` completed rounds."""
+        """Return the learning rate of a task that starts after ``round`` completed rounds.
+
+        If ``lr`` is a list, the simulator calls this on a copy of the rule with the ``lr`` of the task's client.
+        """
+        if isinstance(self.lr, list):
+            raise _rates_differ("the strategy calls rate() of its local rule")
         return self.lr * self.schedule(round)
 
     @property
@@ -612,6 +618,11 @@ class LocalSGD(Overridable, Recorded):
         if not self.uses_sgd:
             raise ConfigError(f"local.optimizer={type(self.optimizer).__name__}: must be SGD, {because}")
 
+    def require_common_rate(self, because: str) -> None:
+        """Reject a list as ``lr``, with the message "local.lr: must be one number for all clients, ..."."""
+        if isinstance(self.lr, list):
+            raise _rates_differ(because)
+
     def require_known_duration(self, purpose: str = "the weights of updates") -> None:
         """Reject rules that decide during the training how long a task takes (``trains_at_dispatch``).
 
@@ -643,6 +654,18 @@ class LocalSGD(Overridable, Recorded):
         for names in namespaces:
             functions += [names[method] for method in methods if method in names]
         return functions
+
+
+def rate_of_client(rule: LocalSGD, client: int, round: int) -> float:
+    """Return :meth:`LocalSGD.rate` for a task of one client."""
+    if isinstance(rates := rule.lr, list):
+        rule = copy.copy(rule)
+        rule.lr = rates[client]
+    return rule.rate(round)
+
+
+def _rates_differ(because: str) -> ConfigError:
+    return ConfigError(f"local.lr: must be one number for all clients, {because}")
 
 
 def override_of_steps(rule: LocalSGD) -> Override | None:

@@ -232,7 +232,9 @@ def parameters(dotted: str, key: str) -> Mapping[str, inspect.Parameter]:
 
 def _constructor_parameters(target: type) -> Mapping[str, inspect.Parameter]:
     """Return the parameters of a constructor. Instead of ``**more``, they include those of the next base class."""
-    own = signature(target).parameters
+    added = getattr(target, "_fedsim_keywords", ())  # its `__new__` provides for these
+    own = {name: inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None) for name in added}
+    own |= signature(target).parameters
     named = {name: each for name, each in own.items() if each.kind is not each.VAR_KEYWORD}
     has_more = len(named) < len(own)
     with_constructor = [each for each in target.__mro__[:-1] if "__init__" in vars(each)]

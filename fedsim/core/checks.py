@@ -93,6 +93,20 @@ def check_number(
     return checked
 
 
+def check_per_client(key: str, value: Any, **bounds: float) -> float | list[float]:
+    """Require one number, or a list or an array with a number for each client; see :func:`check_number`."""
+    value = without_omegaconf(value)
+    if isinstance(value, list | tuple) or math.prod(getattr(value, "shape", ())) > 1:
+        return [check_number(key, each, **bounds) for each in value]
+    return check_number(key, value, **bounds)
+
+
+def check_length(key: str, value: Any, clients: int) -> None:
+    """Require that a setting, if it is a list, has an entry for each client."""
+    if isinstance(value, list) and len(value) != clients:
+        raise ListForNumberError(f"{key}: {len(value)} numbers for {clients} clients; give one per client")
+
+
 def check_optional_number(key: str, value: Any, **bounds: float) -> float | None:
     """:func:`check_number`, or None."""
     return None if value is None else check_number(key, value, **bounds)

@@ -48,7 +48,10 @@ _SHARES = {
     "recall", "sensitivity", "specificity",
 }  # fmt: skip
 
-_PREFIXES = re.compile(r"^(?:(?:own|personal|client|nodes|average|model_\d+|val)_)+")
+TRAIN_SET = "train_set_"
+"""Prefix of the metrics of ``problem.evaluate_train``."""
+
+_PREFIXES = re.compile(r"^(?:(?:own|personal|client|nodes|average|model_\d+|val|train_set)_)+")
 """The beginning of a column that says on which models and examples a metric is computed."""
 
 

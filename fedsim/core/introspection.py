@@ -36,7 +36,7 @@ class Overridable:
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         if _package(cls.__module__) == "fedsim":
-            cls._originals = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("__")}
+            cls._originals = {name: getattr(cls, name, None) for name in dir(cls) if not name.startswith("__")}
 
     def unused_settings(self) -> dict[str, str]:
         """Return the settings of a run that have no effect with this object, each with the reason.

@@ -15,12 +15,20 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
-from fedsim.core.checks import check_choice, check_number, check_optional_number, check_seconds
+from fedsim.core.arguments import Recorded, store_setting
+from fedsim.core.checks import (
+    check_choice,
+    check_int,
+    check_number,
+    check_optional_number,
+    check_seconds,
+    without_omegaconf,
+)
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import Nanoseconds, nanoseconds
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import MAXIMUM_SIGMA, Draw, Ids, Randomness
+from fedsim.devices.availability.base import ClassCounts
 
 MAXIMUM_JITTER = {"lognormal": 100.0, "exponential": 1.0, "normal": 0.3}
 """Maximum of ``jitter`` for each ``jitter_law``."""
@@ -39,6 +47,8 @@ class Compute(Overridable, Recorded, ABC):
         server_step: seconds that the server itself needs for each of its steps.
         server_gflops: speed of the server in 10^9 FLOP/s for its work on ``problem.server_examples``; None takes no
             time for this work.
+        slow_classes: numbers of classes, such as ``[0,1]``. The clients with the largest share of these classes get the
+            slowest of the drawn devices. None leaves each client the device that it has drawn.
     """
 
     seconds_per_step: NDArray[np.float64]
@@ -52,6 +62,10 @@ class Compute(Overridable, Recorded, ABC):
     """The fixed seconds of a task, one number or ``[clients]``. A subclass may use the name ``startup`` for a time that
     it adds itself."""
 
+    _fedsim_slow_classes: list[int] | None = None
+    _fedsim_drawn_by: Ids | None = None
+    """The client that has drawn the device of each client, ``[clients]``; None if each has its own."""
+
     def __init__(
         self,
         jitter: float = 0.0,
@@ -61,6 +75,7 @@ class Compute(Overridable, Recorded, ABC):
         server_update: float = 0.0,
         server_step: float = 0.0,
         server_gflops: float | None = None,
+        slow_classes: list[int] | None = None,
     ) -> None:
         self.jitter_law = check_choice("jitter_law", jitter_law, MAXIMUM_JITTER)
         self.jitter = check_number("jitter", jitter, minimum=0, maximum=MAXIMUM_JITTER[self.jitter_law])
@@ -68,6 +83,7 @@ class Compute(Overridable, Recorded, ABC):
         self.server_update = check_seconds("server_update", server_update, minimum=0)
         self.server_step = check_seconds("server_step", server_step, minimum=0)
         self.server_gflops = check_optional_number("server_gflops", server_gflops, minimum=1e-6)
+        store_setting(self, "slow_classes", _checked_classes(slow_classes))
 
     @abstractmethod
     def draw_seconds_per_step(self, clients: int, draw: Draw) -> NDArray[np.float64]:
@@ -78,10 +94,19 @@ class Compute(Overridable, Recorded, ABC):
             draw: random numbers for each client. They do not depend on the number of clients.
         """
 
+    def use_class_counts(self, class_counts: ClassCounts) -> None:
+        """Store the clients' class counts, for models that depend on the data. Called before :meth:`prepare`.
+
+        Args:
+            class_counts: a function that returns how many examples of each class each client has,
+                ``[clients, classes]``, or None if there are no classes.
+        """
+
     def prepare(self, clients: int, randomness: Randomness) -> None:
         """Draw the seconds per step of all clients."""
         self._randomness = randomness
-        drawn = self.draw_seconds_per_step(clients, randomness("compute.speed", np.arange(clients)))
+        ids = np.arange(clients) if self._fedsim_drawn_by is None else self._fedsim_drawn_by
+        drawn = self.draw_seconds_per_step(clients, randomness("compute.speed", ids))
         self.seconds_per_step = np.asarray(drawn, dtype=np.float64)
         if self.seconds_per_step.shape != (clients,) or not (self.seconds_per_step >= 0).all():
             name = type(self).__name__
@@ -163,6 +188,14 @@ class Compute(Overridable, Recorded, ABC):
         return np.exp(math.sqrt(variance) * draw.normal() - variance / 2)
 
 
+def _checked_classes(classes: Any) -> list[int] | None:
+    if classes is None:
+        return None
+    if not isinstance(listed := without_omegaconf(classes), list | tuple | range) or not listed:
+        raise ConfigError(f"slow_classes={classes}: must be a list of the numbers of classes, such as [0,1]")
+    return [check_int("slow_classes", each) for each in listed]
+
+
 class ConstantCompute(Compute):
     """Every client takes ``mean`` seconds per step.
 
@@ -170,7 +203,7 @@ class ConstantCompute(Compute):
         mean: seconds per local step.
     """
 
-    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float) -> None:
+    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal", **more: Any) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
 
@@ -188,7 +221,7 @@ class UniformCompute(Compute):
     """
 
     def __init__(
-        self, low: float = 0.05, high: float = 0.5, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float
+        self, low: float = 0.05, high: float = 0.5, jitter: float = 0.0, jitter_law: str = "lognormal", **more: Any
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.low = check_seconds("low", low, minimum=0)
@@ -208,7 +241,7 @@ class LognormalCompute(Compute):
     """
 
     def __init__(
-        self, mean: float = 0.1, sigma: float = 1.0, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float
+        self, mean: float = 0.1, sigma: float = 1.0, jitter: float = 0.0, jitter_law: str = "lognormal", **more: Any
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
@@ -226,7 +259,7 @@ class ExponentialCompute(Compute):
         mean: mean seconds per local step.
     """
 
-    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal", **more: float) -> None:
+    def __init__(self, mean: float = 0.1, jitter: float = 0.0, jitter_law: str = "lognormal", **more: Any) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
 
@@ -250,7 +283,7 @@ class NormalCompute(Compute):
     """
 
     def __init__(
-        self, mean: float = 0.1, spread: float = 0.3, jitter: float = 0.05, jitter_law: str = "normal", **more: float
+        self, mean: float = 0.1, spread: float = 0.3, jitter: float = 0.05, jitter_law: str = "normal", **more: Any
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)
@@ -279,7 +312,7 @@ class LinearCompute(Compute):
         spread: float = 80.0,
         jitter: float = 0.0,
         jitter_law: str = "lognormal",
-        **more: float,
+        **more: Any,
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.slowest = check_seconds("slowest", slowest, above=0)
@@ -315,7 +348,7 @@ class BurstyCompute(Compute):
         factor: float = 10.0,
         jitter: float = 0.0,
         jitter_law: str = "lognormal",
-        **more: float,
+        **more: Any,
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.mean = check_seconds("mean", mean, above=0)

@@ -52,7 +52,7 @@ class FlopCompute(Compute):
         *,
         flops: float | None = None,
         overhead: float = 0.0,
-        **more: float,
+        **more: Any,
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
         self.flops = check_optional_number("flops", flops, minimum=1, maximum=1e20)

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.core.arguments import stored_setting
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.devices.availability import Always, Availability
@@ -98,9 +99,15 @@ class System:
             class_counts: a function that returns how many examples of each class each client has, ``[clients,
                 classes]``, or None if there are no classes.
         """
+        self.compute.use_class_counts(class_counts)
         self.availability.use_class_counts(class_counts)
         for model in (self.compute, self.network, self.availability, self.faults):
+            getattr(model, "__dict__", {}).pop("_fedsim_drawn_by", None)  # of an earlier run
             model.prepare(clients, randomness)
+        if classes := stored_setting(self.compute, "slow_classes"):
+            from fedsim.devices.slow_classes import move_devices
+
+            move_devices(self, classes, class_counts, randomness)
         self.costs.prepare(self.compute, clients)
         self._check_pace()
         overridden = (

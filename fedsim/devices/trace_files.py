@@ -5,8 +5,9 @@ A trace is a folder with one or two tables:
 * ``devices.parquet`` has one row per device, sorted by the column ``device``, which is any whole number. The other
   columns are ``seconds_per_step`` (mean duration of a local step), ``down`` and ``up`` (bandwidths for downloads and
   uploads in Mbit/s), ``period`` (s), ``startup`` (fixed seconds per task), ``gflops`` (10^9 FLOP/s, in place of
-  ``seconds_per_step``), ``train_watts``, ``idle_watts``, and those of :mod:`fedsim.devices.step_terms`. Columns may be
-  missing if the values were not measured, and those of watts may have gaps.
+  ``seconds_per_step``), ``train_watts``, ``idle_watts``, ``online_probability``, and those of
+  :mod:`fedsim.devices.step_terms`. Columns may be missing if the values were not measured, and those of watts may
+  have gaps.
 * ``presence.parquet`` must exist if there is a column ``period``. It has one row ``device, online, offline`` for each
   *span* of time online: the device comes online at ``online`` and goes offline at ``offline`` (s). Rows are sorted by
   device and time. Spans of a device do not overlap, and lie within ``[0, period]``. After its period, a device starts
@@ -53,9 +54,12 @@ DEVICES, PRESENCE = "devices.parquet", "presence.parquet"
 SUFFIXES = (".parquet", ".csv", ".tsv", ".txt", ".xlsx")
 """The kinds of tables, the preferred one first."""
 
+PROBABILITY = "online_probability"
+"""The column with the probability that a device is online in a slot."""
+
 MINIMUM = {"seconds_per_step": SHORTEST, "down": 1e-9, "up": 1e-9, "period": SHORTEST, "startup": 0.0, "gflops": 1e-9}
-MINIMUM |= dict.fromkeys((*WATTS, *TERMS.values()), 0.0)
-"""The optional columns of ``devices.parquet`` with their minimum values. All have the maximum ``LONGEST_SECONDS``."""
+MINIMUM |= dict.fromkeys((*WATTS, *TERMS.values(), PROBABILITY), 0.0)
+"""The optional columns of ``devices.parquet`` with their minimum values. The maximum is ``LONGEST_SECONDS``, or 1."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -259,8 +263,9 @@ def parse_trace(tables: Sequence[tuple[Place, pa.Table]], sha256: str) -> Trace:
     found = used_columns(where.name, [name for name in MINIMUM if name in table.column_names])
     columns = {name: _read_column(where, table, name) for name in found}
     for name, values in columns.items():
-        wrong = (values < MINIMUM[name]) | (values > LONGEST_SECONDS)
-        _check_rows(where, name, values, wrong, f">= {MINIMUM[name]:g} and <= {LONGEST_SECONDS:g}")
+        maximum = 1 if name == PROBABILITY else LONGEST_SECONDS
+        wrong = (values < MINIMUM[name]) | (values > maximum)
+        _check_rows(where, name, values, wrong, f">= {MINIMUM[name]:g} and <= {maximum:g}")
     if ("period" in columns) != bool(presence):
         raise ConfigError(
             f"{where}: the column period and the table presence must both exist, or both be missing; for a trace with "

@@ -19,13 +19,21 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import Nanoseconds
 from fedsim.core.randomness import Draw, Ids, Randomness
 from fedsim.core.spellings import warn_of_similar_names
-from fedsim.devices.availability import Switching
+from fedsim.devices.availability import Slotted, Switching
 from fedsim.devices.availability.base import States
 from fedsim.devices.flop_compute import FlopCompute
 from fedsim.devices.names import ClientNames, positions_of
 from fedsim.devices.network import BYTES_PER_MEGABIT, Bandwidths, Network
 from fedsim.devices.step_terms import PLAIN, TERMS, extra_seconds, rule_name, untimed
-from fedsim.devices.trace_files import Switches, Trace, load_trace, load_version, read_edges, read_measured_rule
+from fedsim.devices.trace_files import (
+    PROBABILITY,
+    Switches,
+    Trace,
+    load_trace,
+    load_version,
+    read_edges,
+    read_measured_rule,
+)
 from fedsim.devices.written_traces import WATTS
 
 
@@ -35,6 +43,8 @@ class _Matching:
     path: str
     match: bool | str = False
     _client_names: tuple[str, ...] | None = None
+    _fedsim_drawn_by: Ids | None = None
+    """As in :class:`~fedsim.devices.compute.Compute`."""
 
     def use_client_names(self, names: ClientNames) -> None:
         """Store the names that clients have in the data, if rows may be found by them; called before ``prepare``."""
@@ -58,7 +68,8 @@ class _Matching:
         from fedsim.data.summary import shown
 
         if not self.match:
-            return trace.draw_devices(clients, randomness)
+            drawn = trace.draw_devices(clients, randomness)
+            return drawn if self._fedsim_drawn_by is None else drawn[self._fedsim_drawn_by]
         where, names = f"{group}.path={self.path}", self._client_names
         if self._by_position(trace):
             line = f"{where}: has {trace.devices} rows for {clients} clients"
@@ -280,6 +291,32 @@ class TraceAvailability(_Matching, Switching):
         return switches.gaps[first + number]
 
 
+class TraceBernoulli(_Matching, Slotted):
+    """In every slot, each client is online with the ``online_probability`` of its device in a table.
+
+    Args:
+        path: table of the devices, or folder of the trace.
+        slot: seconds per slot, or ``round`` for a new draw in each round.
+        match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
+    """
+
+    def __init__(self, path: str | None = None, slot: float | str = 60.0, *, match: bool | str = False) -> None:
+        super().__init__(slot)
+        self.path, trace = _configured_trace(path, PROBABILITY)
+        self.sha256, self.match = trace.sha256, _check_match(match)
+
+    @override
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        trace = load_version(self.path, self.sha256)
+        self.long_run_share = trace.columns[PROBABILITY][self._rows("availability", trace, clients, randomness)]
+        super().prepare(clients, randomness)
+
+    @override
+    def states(self, ids: Ids, slot_number: int, before: States | None) -> States:
+        assert self.long_run_share is not None
+        return self.uniform(ids, slot_number) <= self.long_run_share
+
+
 def _first_later(times: Nanoseconds, first: Ids, end: Ids, than: Nanoseconds) -> Ids:
     """Return the index of the first time later than ``than`` in each of ``k`` ranges of an array.
 
@@ -318,7 +355,10 @@ def _require(path: str, trace: Trace, *needed: str) -> None:
     missing = [name for name in needed if name not in trace.columns]
     if missing:
         name = "presence" if missing == ["period"] else " or ".join(missing)
-        raise ConfigError(f"path={path}: this trace has no {name}, only {', '.join(trace.columns) or 'device'}")
+        text = f"path={path}: this trace has no {name}, only {', '.join(trace.columns) or 'device'}"
+        if name == "presence" and PROBABILITY in trace.columns:
+            text += "; for these probabilities, set availability=trace_bernoulli"
+        raise ConfigError(text)
 
 
 def _check_match(match: Any) -> bool | str:

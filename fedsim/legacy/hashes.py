@@ -1,6 +1,6 @@
-"""Leaves the settings that releases 0.3 to 0.5 added out of the hash of a configuration, as these releases did.
+"""Leaves settings that releases have added out of the hash of a configuration, while they have their defaults.
 
-Stored runs have such hashes. Later settings are hashed like all others, so nothing is added here.
+Stored runs have such hashes, so a setting cannot be added here or removed after its release.
 """
 
 from __future__ import annotations
@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedsim.legacy.migrations import UNHASHED_DEFAULTS, UNHASHED_SETTINGS
+
+UNSET = (("warmup", 0), ("slow_classes", None), ("evaluate_train", False))
+"""The settings that 0.8.0 lacks, with their defaults."""
 
 
 def without_later_groups(sections: Any) -> dict[str, Any]:
@@ -21,7 +24,7 @@ def without_later_groups(sections: Any) -> dict[str, Any]:
 
 def without_later_settings(config: Mapping[str, Any]) -> Any:
     """Return a configuration without the later settings of classes that have their defaults."""
-    hashed = _without_channels_last(_without_drop_last(config))
+    hashed = _without_channels_last(_without_drop_last(_without_unset(config)))
     for group, later in UNHASHED_SETTINGS.items():
         if isinstance(section := hashed.get(group), Mapping):
             older = ("startup",) if section.get("_target_") == "fedsim.devices.compute.BurstyCompute" else ()
@@ -49,6 +52,16 @@ def _without_drop_last(value: Any) -> Any:
         return value
     is_later = value.get("drop_last") is False and "keep_optimizer" in value
     return {key: _without_drop_last(each) for key, each in value.items() if not (is_later and key == "drop_last")}
+
+
+def _without_unset(value: Any) -> Any:
+    """Return settings without the ``UNSET`` of fedsim's classes. A user's class may have had such a setting before."""
+    if isinstance(value, list):
+        return [_without_unset(each) for each in value]
+    if not isinstance(value, Mapping):
+        return value
+    left_out = UNSET if str(value.get("_target_")).startswith("fedsim.") else ()
+    return {key: _without_unset(each) for key, each in value.items() if (key, each) not in left_out}
 
 
 def _without_channels_last(config: dict[str, Any]) -> dict[str, Any]:

@@ -4,27 +4,60 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any, cast
+from inspect import getattr_static
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.arguments import Calls, Recorded
+from fedsim.core.arguments import Calls, Recorded, stored_setting
 from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import row_norms
+from fedsim.optimizers.warmup import accept_warmup, warming_up, with_warmup
 
 
+@with_warmup
 @dataclass
 class Schedule(Recorded):
-    """Keeps the learning rate constant. Base class of the other schedules."""
+    """Keeps the learning rate constant. Base class of the other schedules.
 
+    Args:
+        warmup: rounds of linear warm-up, which multiplies the schedule's factor by ``min(1, (round + 1) / warmup)``; 0
+            for none. Every subclass takes this keyword, unless it has an argument of this name itself.
+    """
+
+    _fedsim_warmup = 0
+    _fedsim_keywords = ("warmup",)
+    """The settings that a configuration may give to any subclass."""
+
+    if TYPE_CHECKING:
+        warmup: int = field(default=0, kw_only=True)
+    else:
+
+        def __new__(cls, /, *args, **kwargs):
+            """Let a user's constructor take ``warmup``. That of a dataclass does not exist in ``__init_subclass__``."""
+            if "warmup" in kwargs:
+                accept_warmup(cls)
+            return super().__new__(cls, *args, **kwargs)
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        cls.__call__ = warming_up(getattr_static(cls, "__call__"))  # type: ignore[method-assign]
+
+    @warming_up
     def __call__(self, round: int) -> float:
         """Return the factor of the learning rate for tasks that start after ``round`` completed rounds."""
         return 1.0
 
 
+def is_constant(schedule: Schedule) -> bool:
+    """Return whether a schedule leaves the learning rate as it is."""
+    return type(schedule) is Schedule and not stored_setting(schedule, "warmup")
+
+
+@with_warmup
 @dataclass
 class ExponentialDecay(Schedule):
     """Multiplies the learning rate by a factor in every round: ``factor^round``.
@@ -43,6 +76,7 @@ class ExponentialDecay(Schedule):
         return self.factor**round
 
 
+@with_warmup
 @dataclass(init=False)
 class StepDecay(Schedule):
     """Multiplies the learning rate by a factor after every ``every`` rounds: ``factor^floor(round / every)``.
@@ -100,6 +134,7 @@ def _checked_milestones(milestones: Any, every: int) -> list[int] | None:
     return [check_int("milestones", each) for each in milestones]
 
 
+@with_warmup
 @dataclass
 class LinearDecay(Schedule):
     """Decreases the learning rate to 0 in ``rounds`` rounds: the factor is ``1 - z`` with ``z = round / rounds``.
@@ -122,6 +157,7 @@ class LinearDecay(Schedule):
         return 1 - z
 
 
+@with_warmup
 @dataclass
 class CosineDecay(LinearDecay):
     """Cosine decay: as :class:`LinearDecay`, but the factor is ``(1 + cos(pi z)) / 2`` (arXiv 1608.03983)."""
@@ -131,6 +167,7 @@ class CosineDecay(LinearDecay):
         return 0.5 * (1 + math.cos(math.pi * z))
 
 
+@with_warmup
 @dataclass
 class RexDecay(LinearDecay):
     """REX (Chen et al. 2021, arXiv 2107.04197): as :class:`LinearDecay`, but slower at first.
@@ -177,6 +214,7 @@ class UpdateNorms:
             self._last = model
 
 
+@with_warmup
 @dataclass
 class RefinedDecay(Schedule):
     """Linear decay, adapted to an earlier run: smaller rates where the model moved far (Defazio et al. 2023).

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from typing import Literal
 
@@ -56,7 +57,7 @@ def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
     # Not every evaluation has every metric. Missing values at the end are those of a model that has diverged, unless
     # the metric is measured by clients.
     kept = ~np.isnan(values)
-    if "client_" not in metric and not metric.startswith(("personal_", "train_")):
+    if "client_" not in metric and not re.match("personal_|train_(?!set_)", metric):
         kept[np.flatnonzero(kept)[-1] :] = True
     xs, values = xs[kept], values[kept]
     is_last = np.append(np.diff(xs) > 0, True)  # of several evaluations at one position, the last one counts

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from fedsim.client.context import ConvexBound, ExampleChange
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
-from fedsim.core.directions import check_better, direction_of_target
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.introspection import Overridable, is_fedsim
 from fedsim.core.randomness import Draw, Randomness
@@ -126,6 +125,8 @@ class Problem(Overridable, Recorded, ABC):
     @property
     def metric_directions(self) -> dict[str, str]:
         """The directions that ``better`` and ``target_metric`` state, by metric. They are stored with a run."""
+        from fedsim.core.directions import check_better, direction_of_target  # a strategy's import does not need it
+
         return direction_of_target(self.target_metric) | check_better(self.better)
 
     def initial(self) -> Tensor:
@@ -437,6 +438,10 @@ class Details:
     def joint_loss(self) -> JointLoss | None:
         """Return the loss if single examples have none."""
         return None
+
+    def evaluates_train(self) -> bool:
+        """Return whether the problem has the setting ``evaluate_train``."""
+        return False
 
     def absent_classes(self) -> Callable[[int], int] | None:
         """Return a function that counts the classes which a client lacks; None unless each example has one class."""

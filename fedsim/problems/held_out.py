@@ -124,6 +124,8 @@ def is_given(problem: Any, part: str) -> bool:
 
 def evaluated_sizes(problem: Any, part: str) -> NDArray[np.int64]:
     """Return the number of examples on which each client is tested or validated, ``[clients]``."""
+    if part == "training":
+        return np.asarray(problem.samples)
     sizes: NDArray[np.int64] = problem._given_tests.sizes if is_given(problem, part) else problem._split.held_out[part]
     return sizes
 

@@ -53,7 +53,7 @@ from fedsim.problems.client_split import ClientSplit
 from fedsim.problems.data_use import DataUse, data_use
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit
 from fedsim.problems.evaluating.evaluator import Assistance, ForwardCost
-from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, example_set
+from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, SomeRows, example_set
 from fedsim.problems.evaluating.measured_statistics import sampled_batches, with_measured_statistics
 from fedsim.problems.evaluating.measuring import Evaluator, load_model
 from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
@@ -219,6 +219,8 @@ class Supervised(LabelledProblem):
             ``0`` for ``(logits, features)``. Default: the key ``logits``, or the only item.
         channels_last: whether 2-d convolutions use torch's memory format ``channels_last``, in training and evaluation.
             This is faster for many CNNs, and changes the rounding. Saved models keep the usual format.
+        evaluate_train: whether evaluations also measure the loss and the metrics on the training examples of all
+            clients, as ``train_set_loss`` and so on, with their true labels and without augmentation.
 
     Raises:
         ConfigError: from the constructor for wrong arguments, from :meth:`prepare` if the model cannot take the data.
@@ -282,6 +284,9 @@ class Supervised(LabelledProblem):
     _output: int | str | None = None
     """The argument ``output``, which is kept apart for the same reason."""
     _fedsim_channels_last = False
+    _fedsim_evaluates_train = False
+    _fedsim_before_attack: tuple[Tensor, Tensor] | None = None
+    """With ``evaluate_train``, ``train_x`` and ``train_y`` as they were before an attack has replaced them."""
 
     server_examples: Any = None
     output: Any = None
@@ -324,6 +329,7 @@ class Supervised(LabelledProblem):
         server_examples: float | str | None = None,
         output: int | str | None = None,
         channels_last: bool = False,
+        evaluate_train: bool = False,
     ) -> None:
         if not targets and isinstance(data, TableFile) and data.default_targets in self.allowed_targets:
             targets = data.default_targets
@@ -363,6 +369,8 @@ class Supervised(LabelledProblem):
             if self.compile:
                 raise ConfigError("channels_last=true: does not work with compile=true; leave one of them out")
             self.channels_last = self._fedsim_channels_last = True
+        if check_bool("evaluate_train", evaluate_train):
+            self.evaluate_train = self._fedsim_evaluates_train = True
         if self.compile:
             check_compiler()
         if not (isinstance(self.model, (nn.Module, Model)) or callable(self.model)):
@@ -515,6 +523,7 @@ class Supervised(LabelledProblem):
             y.to(self.layout.dtype) if y.is_floating_point() else y for y in (data.train_y, data.test_y)
         )
         self._exact_y = None
+        vars(self).pop("_fedsim_before_attack", None)
         if self.train_y.dtype in HALF_PRECISION:
             self._exact_y, self.test_y = data.train_y.float(), data.test_y.float()
         validation = _held_out(self).subset(torch.from_numpy(self.val_rows))
@@ -712,6 +721,8 @@ class Supervised(LabelledProblem):
             self._relabelling = relabelling_of(change, self.train_x, self.train_y, rows)
             self._forget_client()
             return
+        if self._fedsim_evaluates_train:
+            self._fedsim_before_attack = self._fedsim_before_attack or (self.train_x, self.train_y)
         self.train_x, self.train_y = self.train_x.clone(), self.train_y.clone()  # other runs may use the same data
         for client_rows in rows:
             changed_x, changed_y = change(self.train_x[client_rows], self.train_y[client_rows], self.outputs)
@@ -902,6 +913,10 @@ class _ModuleDetails(Details):
         return True
 
     @override
+    def evaluates_train(self) -> bool:
+        return self.problem._fedsim_evaluates_train
+
+    @override
     def has_batch_statistics(self) -> bool:
         flat = gradients_of(self.problem).flat
         norms = [each for each in flat.module.modules() if isinstance(each, _BatchNorm)]
@@ -1044,7 +1059,13 @@ def server_share(problem: Supervised) -> ExampleSet:
 def _held_out(problem: Supervised) -> ExampleSet:
     """The training set for evaluations: without an attack, and with targets that are not rounded."""
     exact = None if isinstance(problem.train_x, Examples) else problem._exact_y  # lazy batches bring their targets
-    return example_set(problem.train_x, problem.train_y if exact is None else exact)
+    inputs, targets = problem._fedsim_before_attack or (problem.train_x, problem.train_y)
+    return example_set(inputs, targets if exact is None else exact)
+
+
+def _train_set(problem: Supervised) -> SomeRows:
+    """The examples on which the clients train. Those that several clients share count once."""
+    return SomeRows(_held_out(problem), problem.training_rows(np.arange(problem.clients)).unique())
 
 
 def gradients_of(problem: Supervised) -> Gradients:
@@ -1097,6 +1118,7 @@ def evaluator_of(problem: Supervised) -> Evaluator:
         problem._limit,
         problem._cost,
         problem._assistance,
+        partial(_train_set, problem) if problem._fedsim_evaluates_train else None,
     )
 
 

@@ -16,7 +16,8 @@ TEST_CAVEAT = "test_caveat"
 """The key of a summary with the warning that the initial model may have been trained on the test rows."""
 
 _COLUMN = re.compile(
-    r"(?P<of>personal_|(own_)?client_|nodes_|average_(?!precision)|train_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
+    r"(?P<of>personal_|(own_)?client_|nodes_|average_(?!precision)|train_(?!set_))?"
+    r"(?P<train>train_set_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
 )
 
 
@@ -66,6 +67,8 @@ def examples_in(metric: str, run: _Run) -> str | None:
         of_problem = parts["name"] in ("loss", *names[1:2]) or f"personal_{parts['name']}" in names
     if not of_problem:
         return None
+    if parts["train"]:
+        return "the clients' training examples"
     if parts["of"] == "train_":
         return "the clients' mini-batches"
     if parts["of"] in ("personal_", "client_", "own_client_") or has_private_layers(run):

@@ -52,5 +52,5 @@ def prepare_training(sim: Simulation) -> Problem:
         warn_once(f"availability and faults.dropout have no effect on {type(sim.strategy).__name__}, a reference")
     sim.system = System(system.compute, system.network, costs=system.costs)
     sim.system.faults.on_error = system.faults.on_error
-    sim.system.prepare(sim.clients, sim.randomness)
+    sim.system.prepare(sim.clients, sim.randomness, sim.problem.class_counts)
     return problem

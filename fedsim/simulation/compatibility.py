@@ -16,7 +16,7 @@ from fedsim.client.sgd import TRAINING_METHODS
 from fedsim.communication.privacy import GaussianNoise
 from fedsim.core.errors import ConfigError
 from fedsim.local_rules import FedRep, PersonalModel
-from fedsim.optimizers import Schedule
+from fedsim.optimizers.schedules import is_constant
 from fedsim.problems.architectures import trains_part, with_architecture
 from fedsim.problems.sharing import Sharing
 from fedsim.simulation.combination import Combination
@@ -438,9 +438,13 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "the ClientApp reads it, in steps_key or epochs_key",
         ),
         Conflict(
-            lambda run: type(run.local.schedule) is not Schedule and not run.has_lr_key,
+            lambda run: not is_constant(run.local.schedule) and not run.has_lr_key,
             "lr_key=None: local.schedule changes the learning rate; name the config key from which the ClientApp "
             "reads it",
+        ),
+        Conflict(
+            lambda run: isinstance(run.local.lr, list) and not run.has_lr_key,
+            "lr_key=None: local.lr differs between clients; name the config key from which the ClientApp reads it",
         ),
         Conflict(
             lambda run: run.protects_examples,

@@ -32,6 +32,7 @@ from fedsim.core.repeats import DIVERGENCE
 from fedsim.core.vectors import ALIGNED, column_blocks, same_bits
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, each_model
+from fedsim.problems.base import details_of
 from fedsim.simulation import divergence
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.best import BestModel, validation_metric
@@ -45,6 +46,7 @@ from fedsim.simulation.personal_measure import (
     is_evaluated,
     personal_summary,
     summary_of_clients,
+    train_set_summary,
     with_personal_measure,
 )
 from fedsim.simulation.state import RunState, logger, weakly
@@ -484,6 +486,8 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
             else:
                 columns = evaluate_clients(sim, vectors)
             view_metrics = summary_of_clients(columns, {name: is_evaluated(columns, name) for name in columns}, problem)
+            if details_of(problem).evaluates_train():
+                view_metrics |= train_set_summary(sim, vectors)
         elif vectors.ndim == 1:
             view_metrics = _model_metrics(problem, vectors)
         elif architectures_of(problem):

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.directions import assume_direction, direction, has_known_word, is_error
+from fedsim.core.directions import TRAIN_SET, assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import warn_once
 from fedsim.core.log import PERSONAL
 from fedsim.problems import Problem
@@ -63,6 +63,18 @@ def evaluate_clients(sim: RunState, models: Tensor | Mapping[int, Tensor], prefi
             for name, values in problem.evaluate_clients(model, clients, part).items():
                 columns.setdefault(prefix + PREFIXES[part] + name, np.full(sim.clients, np.nan))[clients] = values
     return columns
+
+
+def train_set_summary(sim: RunState, models: Tensor) -> dict[str, float]:
+    """Return the metrics of ``problem.evaluate_train`` with private parameters, as means over the clients.
+
+    Each client's model is measured on its own training examples; ``models`` is as in :func:`evaluate_clients`.
+    """
+    columns = Columns()
+    for problem, clients, model in clients_and_models(sim, models):
+        for name, values in problem.evaluate_clients(model, clients, "training").items():
+            columns.setdefault(TRAIN_SET + name, np.full(sim.clients, np.nan))[clients] = values
+    return summary_of_clients(columns, dict.fromkeys(columns, sim.problem.samples > 0), sim.problem)
 
 
 def has_private_parameters(problem: Problem) -> bool:
@@ -174,7 +186,7 @@ def column_summary(columns: Columns, problem: Problem) -> dict[str, float]:
         if not is_error(name):
             values = values[~np.isnan(values)]
         metrics[name] = float(values.mean()) if len(values) else math.nan
-        is_loss = re.fullmatch("(personal_|(own_)?(client_)?)(val_)?loss", name)
+        is_loss = re.fullmatch("(personal_|(own_)?(client_)?)(val_|train_set_)?loss", name)
         if is_loss or not len(values) or not (direction(name, stated) or has_known_word(name)):
             continue
         ascending, count = np.sort(values), math.ceil(len(values) / 10)

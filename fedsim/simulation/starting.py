@@ -15,7 +15,7 @@ import numpy as np
 from torch import Tensor
 
 from fedsim.client import LocalSGD, PlannedTask, TensorSpec
-from fedsim.client.sgd import PLANNING_METHODS, TRAINING_METHODS
+from fedsim.client.sgd import PLANNING_METHODS, TRAINING_METHODS, rate_of_client
 from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError
@@ -163,11 +163,9 @@ class Preparation:
     def _set_inputs(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: dict[int | str, Tensor]) -> None:
         """Set the inputs and bytes of tasks of one job. For ``copies`` see :meth:`_message`."""
         sim, known_result, gradients = self.sim, self.known_results.get(job), rule.gradients_per_step
-        rate = 0.0 if known_result is not None else rule.rate(sim.round)
-        if job not in self._standard_jobs:
-            rate = check_number(f"{type(rule).__name__}.rate()", rate, minimum=0)
+        rates = [0.0] * len(tasks) if known_result is not None else self._rates(tasks, job, rule)
         narrowing, layout, work = self.narrowings.get(job), self._layouts[job], self.work[job]
-        for task in tasks:
+        for task, rate in zip(tasks, rates, strict=True):
             client, arguments = task.client, task.arguments
             task.earlier_tasks = earlier_tasks = self.started.item(client)
             self.started[client] = earlier_tasks + 1
@@ -199,6 +197,16 @@ class Preparation:
             task.input = TaskInput(
                 task.id, client, earlier_tasks, job, start, message, state, rate, task.steps, numbers=numbers
             )
+
+    def _rates(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD) -> list[float]:
+        """Return the learning rate of each task."""
+        if isinstance(rule.lr, list):
+            rates = [rate_of_client(rule, task.client, self.sim.round) for task in tasks]
+        else:
+            rates = [rule.rate(self.sim.round)] * len(tasks)
+        if job in self._standard_jobs:
+            return rates
+        return [check_number(f"{type(rule).__name__}.rate()", each, minimum=0) for each in rates]
 
     def _message(self, task: LiveTask, copies: dict[int | str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the tensors that the strategy sends with a task, so that it can change the originals later.

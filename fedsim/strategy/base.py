@@ -175,13 +175,8 @@ class Strategy(Overridable, Recorded):
 
         The run warns about them if it numbers the clients differently from the data.
         """
-        keys = set()
-        for rule in self.jobs.values():
-            if isinstance(rule.epochs, list):
-                keys.add("local.epochs")
-            if isinstance(rule.steps, list):
-                keys.add("local.steps")
-        return keys
+        names, rules = ("lr", "epochs", "steps"), self.jobs.values()
+        return {f"local.{name}" for name in names for rule in rules if isinstance(getattr(rule, name), list)}
 
     def check_federation(self, fed: Federation) -> None:
         """Reject a model or devices that the strategy cannot work with; called before the run writes any file.

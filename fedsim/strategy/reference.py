@@ -55,6 +55,8 @@ class Reference(Strategy, ABC):
     def __init__(self, local: LocalSGD | None = None) -> None:
         super().__init__(local)
         rule = self.jobs["train"].replace(uploads="model")
+        if self.pools_examples:
+            rule.require_common_rate("all examples are in one place")
         self.jobs["train"] = KeptMomentum.wrapping(rule) if rule.momentum else rule
         self.has_private_items = False
         """Whether the problem keeps parameters or running statistics at the clients."""

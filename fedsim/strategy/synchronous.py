@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -70,6 +70,15 @@ class StartedRound(NamedTuple):
     """Whether the clients' learning rate has changed since the draw."""
 
 
+class _UnsetRate:
+    """Stands in for ``Synchronous.rate`` until a round sets it, which no round does if each client has its own rate."""
+
+    def __get__(self, strategy: Synchronous | None, owner: type) -> Any:
+        if rule := getattr(strategy, "jobs", {}).get("train"):
+            rule.require_common_rate(f"{owner.__name__} computes with self.rate")
+        raise AttributeError("rate")
+
+
 class Synchronous(Strategy, ABC):
     """A server that works in rounds. A subclass defines :meth:`aggregate`.
 
@@ -86,7 +95,7 @@ class Synchronous(Strategy, ABC):
     Attributes:
         sampling: how the clients of a round are drawn, see :class:`Round`.
         job: name of the local rule that clients compute in the next round.
-        rate: learning rate of this round's local steps.
+        rate: learning rate of this round's local steps. Reading it rejects a list as ``local.lr``.
         draws: how often the server has drawn clients. Draws without any available client count, too.
         selection_probability: probability with which each available client was asked; computed for binomial sampling
             only.
@@ -100,6 +109,8 @@ class Synchronous(Strategy, ABC):
     """The model ``[d]`` from which clients start; None for the current one."""
     _asked: Integers | None = None
     """The clients of this round, ``[k]``."""
+    if not TYPE_CHECKING:
+        rate = _UnsetRate()
     _fedsim_rate_at_draw: float | None = None
     """``rate`` before the call of :meth:`dispatch`; None after :meth:`_fedsim_start_round`."""
 
@@ -285,10 +296,12 @@ class Synchronous(Strategy, ABC):
 
     def _begin_round(self, fed: Federation) -> None:
         """Draw the clients of the next round and give them their tasks. Without available clients no round begins."""
-        rate = self.jobs["train"].rate(fed.round)
-        if not self.draws and "rate" in vars(self):
-            warn_once(f"{type(self).__name__}.rate: each round sets it to the clients' learning rate; use another name")
-        self.rate = self._fedsim_rate_at_draw = rate
+        self._fedsim_rate_at_draw = rate = _common_rate(self, fed)
+        if not math.isnan(rate):
+            if not self.draws and "rate" in vars(self):
+                name = type(self).__name__
+                warn_once(f"{name}.rate: each round sets it to the clients' learning rate; use another name")
+            self.rate = rate
         self._asked = clients = self._draw_clients(fed)
         self.draws += 1
         self._awaited = set()
@@ -310,8 +323,8 @@ class Synchronous(Strategy, ABC):
         if rate_at_draw is None or drawn is None:
             return None
         self._fedsim_rate_at_draw = None
-        rate = self.jobs["train"].rate(fed.round)
-        has_new_rate = rate not in (rate_at_draw, self.rate)
+        rate = _common_rate(self, fed)
+        has_new_rate = not math.isnan(rate) and rate not in (rate_at_draw, self.rate)
         if has_new_rate:
             self.rate = rate
         clients = np.array([client for task, client in client_of_task.items() if task in self._awaited], dtype=np.int64)
@@ -347,6 +360,12 @@ class Synchronous(Strategy, ABC):
         # A private aggregator ignores the updates of a repeated draw, because its guarantee assumes a single draw.
         self.aggregator.redrawn = attempt > 0
         return selected
+
+
+def _common_rate(strategy: Synchronous, fed: Federation) -> float:
+    """Return the learning rate of this round; NaN if each client has its own."""
+    rule = strategy.jobs["train"]
+    return math.nan if isinstance(rule.lr, list) else rule.rate(fed.round)
 
 
 def _round_of(strategy: Synchronous) -> Round:

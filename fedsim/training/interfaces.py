@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from enum import Enum, auto
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -12,8 +13,10 @@ from torch import Tensor
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import aligned_stack
 from fedsim.problems import Problem
-from fedsim.training.batches import Batch, ExamplesOf
 from fedsim.training.tasks import TaskInput, TaskResult
+
+if TYPE_CHECKING:
+    from fedsim.training.batches import Batch, ExamplesOf
 
 
 class Trainer(ABC):

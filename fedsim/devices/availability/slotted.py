@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import check_number, check_seconds
+from fedsim.core.checks import check_length, check_number, check_per_client, check_seconds
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import SHORTEST, to_ns
 from fedsim.core.randomness import Ids, Randomness
@@ -82,13 +82,19 @@ class Bernoulli(Slotted):
     Source: the first participation pattern in the experiments of FedAU (arXiv:2306.03401), where a slot is a round.
 
     Args:
-        p: probability of being online in a slot.
+        p: probability of being online in a slot, one number or one per client.
         slot: seconds per slot, or ``round`` for a new draw in each round.
     """
 
-    def __init__(self, p: float = 0.5, slot: float | str = 60.0) -> None:
+    def __init__(self, p: float | list[float] = 0.5, slot: float | str = 60.0) -> None:
         super().__init__(slot)
-        self.long_run_share = self.p = check_number("p", p, minimum=0, maximum=1)
+        self.p = check_per_client("p", p, minimum=0, maximum=1)
+        self.long_run_share = np.array(self.p) if isinstance(self.p, list) else self.p
+
+    @override
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        check_length("availability.p", self.p, clients)
+        super().prepare(clients, randomness)
 
     @override
     def states(self, ids: Ids, slot_number: int, before: States | None) -> States:

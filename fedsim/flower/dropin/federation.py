@@ -78,7 +78,9 @@ class AppFederation(Simulation):
         super().__init__(**connect(setup))
         self.channel.noise_source = self.host.noise_source(self.randomness)
         self._needs_seeds = False  # the global generators belong to the app
-        is_per_client = any(isinstance(x, list) for rule in strategy.jobs.values() for x in (rule.steps, rule.epochs))
+        is_per_client = any(
+            isinstance(x, list) for rule in strategy.jobs.values() for x in (rule.lr, rule.steps, rule.epochs)
+        )
         places.can_grow = not (settings.privacy.active or is_per_client or strategy.redefines(Strategy, "check"))
         self._reported = np.zeros(clients)
         """The number of examples that each client has reported; 0 before its first reply."""

@@ -16,6 +16,7 @@ import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
+from fedsim.client.sgd import rate_of_client
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase
 from fedsim.federation import Reply
@@ -108,7 +109,8 @@ class AppRun(AppFederation):
             clients = self.connected_clients()
             logger.info("%d nodes train the initial model once, to measure their data and speeds", len(clients))
             steps = np.maximum(rule.local_steps(np.arange(self.clients), self.samples), 1).tolist()
-            missing = {self.tasks.request(i, self.current, rule.rate(0), steps[i], rule.prox): i for i in clients}
+            rates = {i: rate_of_client(rule, i, 0) for i in clients}
+            missing = {self.tasks.request(i, self.current, rates[i], steps[i], rule.prox): i for i in clients}
             for request in missing:
                 request.group = "measure"
                 mailboxes.post(request)

@@ -51,6 +51,7 @@ from fedsim.flower.server.remote_tasks import RemoteRun, RemoteTasks
 from fedsim.flower.server.sample_changes import report_samples
 from fedsim.flower.server.site_evaluation import SiteEvaluation
 from fedsim.flower.server.site_summary import SiteSummary
+from fedsim.problems.base import details_of
 from fedsim.runs.preparation.prepare import connect, starting_model
 from fedsim.runs.results import format_seconds
 from fedsim.runs.site_records import named_clients
@@ -221,6 +222,8 @@ class Deployment(RemoteRun):
         client = description.client
         if self._started and self._samples[client] and not description.samples:  # sums over clients include it
             raise MessageError(f"client {client} has no examples, but the run has counted {self._samples[client]}")
+        if description.local_data and details_of(self.problem).evaluates_train():
+            raise MessageError("problem.evaluate_train=true: this node trains on data that the server lacks")
         check_noise(self, description, content)
         warn_of_other_code(self._code, client, content)
         self.evaluation.add_node(client, description.local_data, content)

@@ -39,7 +39,8 @@ RANDOMNESS = "fedsim.core.randomness.Randomness"
 
 ONLY_IN_RECORDS = {
     "partition.seed": None, "schedule.milestones": None, "topology.rows": None, "model.stem": "cifar",
-    "problem.channels_last": False, "topology.directed": False,
+    "problem.channels_last": False, "topology.directed": False, "schedule.warmup": 0, "compute.slow_classes": None,
+    "problem.evaluate_train": False,
 }  # fmt: skip
 """The settings since 0.6.0 that a configuration from Python may lack, with the behaviour of earlier releases."""
 

@@ -177,6 +177,21 @@ class _Lazy(ExampleSet):
         return read_batches(self.read, rows, batching.limit)
 
 
+class SomeRows:
+    """Rows of a set that are evaluated without a copy of them all."""
+
+    def __init__(self, examples: ExampleSet, rows: Tensor) -> None:
+        self._examples, self._rows = examples, examples.placed(rows)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def batches(self, batching: Batching, share: int = 0, shares: int = 1) -> Iterator[Pair]:
+        """As :meth:`ExampleSet.batches`."""
+        for rows in _share(torch.split(self._rows, batching.size), share, shares):
+            yield from self._examples.batches_of(rows, batching)
+
+
 def example_set(x: Tensor | Examples, y: Tensor, relabel: Relabel | None = None) -> ExampleSet:
     """Return the view of inputs and targets. ``relabel`` is an attack on lazy examples, which are not stored."""
     return _Lazy(x, y, relabel) if isinstance(x, Examples) else _InTensors(x, y)

@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from fedsim.core.directions import TRAIN_SET
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.gpu_errors import is_gpu_full, needing_memory
 from fedsim.core.randomness import has_drawn
@@ -26,7 +27,7 @@ from fedsim.problems.evaluating.evaluator import (
     has_only_known_layers,
     layers_forward,
 )
-from fedsim.problems.evaluating.example_sets import Batching, ExampleSet, Pair
+from fedsim.problems.evaluating.example_sets import Batching, ExampleSet, Pair, SomeRows
 from fedsim.problems.evaluating.in_copies import forwards_in_copies
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.flat_module import FlatModule
@@ -84,6 +85,7 @@ class Evaluator:
         limit: how many examples fit into memory.
         cost: the cost of one example.
         assistance: what the pool of the latest run contributes.
+        training: returns the examples of all clients, if :meth:`evaluate` measures these, too.
     """
 
     gradients: Gradients
@@ -98,6 +100,7 @@ class Evaluator:
     limit: BatchLimit
     cost: ForwardCost
     assistance: Assistance
+    training: Callable[[], SomeRows] | None = None
 
     @cached_property
     def measures(self) -> dict[str, Measure]:
@@ -189,7 +192,7 @@ class Evaluator:
             shares = [in_process()] if workers is None else workers(x, in_process)
             metrics = {
                 prefix + name: float(value)
-                for prefix, examples in self._sets().items()
+                for prefix, examples in self._sets.items()
                 for name, (value,) in self.results([each[prefix] for each in shares], [len(examples)]).items()
             }
             if model_metrics:  # these take all examples at once
@@ -201,17 +204,23 @@ class Evaluator:
         """Return the columns ``[groups]`` for consecutive parts of the batches of groups with these sizes."""
         return {name: np.full(len(sizes), np.nan) for name in self.columns} | finished(self.measures, parts, sizes)
 
-    def _sets(self) -> dict[str, ExampleSet]:
+    @cached_property
+    def _sets(self) -> dict[str, ExampleSet | SomeRows]:
         """The examples of :meth:`evaluate`, by the prefix of their metrics."""
-        return {"": self.test} | ({"val_": self.validation} if len(self.validation) else {})
+        sets: dict[str, ExampleSet | SomeRows] = {"": self.test}
+        if len(self.validation):
+            sets["val_"] = self.validation
+        if self.training is not None:
+            sets[TRAIN_SET] = self.training()
+        return sets
 
     def _measure_sets(self, forwards: Forwards, share: int = 0, shares: int = 1) -> dict[str, Measured]:
-        """Measure the loaded model on one of some equal shares of the batches of each of the :meth:`_sets`."""
+        """Measure the loaded model on one of some equal shares of the batches of each of the ``_sets``."""
 
-        def measured(examples: ExampleSet, batching: Batching) -> Measured:
+        def measured(examples: ExampleSet | SomeRows, batching: Batching) -> Measured:
             return measure_batches(self.measures, forwards(examples.batches(batching, share, shares)), [len(examples)])
 
-        return {prefix: within_memory(partial(measured, each), self.batching) for prefix, each in self._sets().items()}
+        return {prefix: within_memory(partial(measured, each), self.batching) for prefix, each in self._sets.items()}
 
     def measure_share(self, x: Tensor, share: int, shares: int) -> dict[str, Measured] | None:
         """A worker's part of :meth:`evaluate`; None if a batch has drawn numbers or changed weights for the next."""

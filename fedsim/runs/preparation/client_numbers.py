@@ -8,9 +8,10 @@ from fedsim.communication.attacks import Attack
 from fedsim.core.errors import warn_once
 from fedsim.data.encoding import IN_ORDER
 from fedsim.devices import System
+from fedsim.devices.availability import Bernoulli
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.graphs import Graph
-from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork
+from fedsim.devices.traces import _Matching
 from fedsim.problems import Problem
 from fedsim.problems.labelled import LabelledProblem, client_number
 from fedsim.problems.models import Architectures
@@ -67,6 +68,8 @@ def _ids(strategy: Strategy, attack: Attack) -> Iterator[str]:
 def _lists(problem: Problem, system: System, strategy: Strategy) -> Iterator[str]:
     """Yield the settings that have an entry for each client."""
     yield from sorted(strategy.settings_listed_by_client())
+    if isinstance(system.availability, Bernoulli) and isinstance(system.availability.p, list):
+        yield "availability.p"
     if not isinstance(system.edges.by, str):
         yield "edges.by"
     model = getattr(problem, "model", None)
@@ -78,5 +81,5 @@ def _lists(problem: Problem, system: System, strategy: Strategy) -> Iterator[str
         "network": system.network,
         "availability": system.availability,
     }.items():
-        if isinstance(part, (TraceCompute, TraceNetwork, TraceAvailability)) and part.matches_by_position():
+        if isinstance(part, _Matching) and part.matches_by_position():
             yield f"{key}.match"

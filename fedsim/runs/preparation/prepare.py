@@ -20,7 +20,7 @@ from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.privacy import Privacy
 from fedsim.core.checks import check_int, check_optional_seconds
-from fedsim.core.errors import FedsimError, warn_once
+from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.core.event_queue import SHORTEST
 from fedsim.core.files import read_json
 from fedsim.core.randomness import Randomness, seeded
@@ -29,6 +29,7 @@ from fedsim.devices import System
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of
+from fedsim.problems.base import details_of
 from fedsim.problems.sharing import warn_of_untrained
 from fedsim.problems.supervised import Supervised, choose_trained_weights, keep_all_layers
 from fedsim.runs.old_run import old_run
@@ -114,6 +115,8 @@ def load_data(
 def connect(setup: Setup) -> dict[str, Any]:
     """Prepare data, devices, cohort, channel and attack, and return the arguments of a simulation's constructor."""
     strategy, problem, clients, randomness = setup.strategy, setup.problem, setup.clients, Randomness(setup.seed)
+    if setup.nodes_have_data and details_of(problem).evaluates_train():
+        raise ConfigError("problem.evaluate_train=true: the nodes train on data that the server lacks; leave it out")
     with _seeded_for_preparation(randomness):
         if not setup.is_loaded:
             _choose_trained(problem, strategy)

@@ -15,6 +15,7 @@ from fedsim.core.shortcuts import ending_override
 from fedsim.data.tables.settings import RANGES
 from fedsim.devices.availability import Always
 from fedsim.problems import LabelledProblem
+from fedsim.problems.base import details_of
 from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
@@ -151,6 +152,7 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         "the losses that select clients": sim.selection.reads_losses,
         **dict.fromkeys(bypasses_of(sim).not_covered, True),
         FURTHER_UPLOADS: _may_use_further_uploads(sim),
+        "the metrics on the training set": details_of(sim.problem).evaluates_train(),
         "the server's examples": sim.examples_at_server is not None,
         "colluding attackers": accountant
         and channel.attackers

@@ -70,7 +70,8 @@ def _with_private_numbers(rule: LocalSGD, problem: Problem) -> set[str]:
 
     trial.finish, trial._architecture = finish, None  # type: ignore[method-assign]
     client, state = int(problem.samples.argmax()), rule.initial_state(problem.layout)
-    task = TaskInput(0, client, 0, "trial", problem.initial(), {}, state, rule.lr, steps=1)
+    rate = max(rule.lr) if isinstance(rule.lr, list) else rule.lr
+    task = TaskInput(0, client, 0, "trial", problem.initial(), {}, state, rate, steps=1)
     trainer_for(problem, {"trial": trial}, Randomness(0)).train([task])
     return found
 

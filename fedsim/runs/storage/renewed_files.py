@@ -9,7 +9,7 @@ import numpy as np
 
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.graphs import Graph
-from fedsim.devices.traces import TraceAvailability
+from fedsim.devices.traces import TraceAvailability, TraceBernoulli
 from fedsim.simulation.engine import Simulation
 
 
@@ -18,6 +18,8 @@ def renew_files(state: dict[str, Any], sim: Simulation) -> None:
     _renew_graph(state["strategy"].get("topology"), getattr(sim.strategy, "topology", None))
     if type(sim.system.availability) is TraceAvailability:  # a subclass may have further state
         _renew_trace(state["availability"], sim.system.availability)
+    if isinstance(model := sim.system.availability, TraceBernoulli):
+        state["availability"] |= {"sha256": model.sha256, "long_run_share": model.long_run_share}
 
 
 def _renew_graph(saved: Any, present: Any) -> None:
