@@ -49,6 +49,13 @@ OWN_ACCURACY = Measure(
     "difference",
     larger_is_better=True,
 )
+SLOW_ACCURACY = Measure(
+    "slow classes [%]",
+    lambda run, _: Value(100 * late_mean(run, "slow_accuracy")),
+    "difference",
+    larger_is_better=True,
+)
+TRAINING_LOSS = Measure("training loss", lambda run, _: Value(late_mean(run, "train_set_loss")), digits=2)
 TRAFFIC = Measure("traffic [MB]", lambda run, _: Value(run.column("bytes")[-1] / 1e6), digits=0)
 BACKHAUL = Measure("backhaul [MB]", lambda run, _: Value(run.column("backhaul_bytes")[-1] / 1e6), digits=0)
 DATA = (ACCURACY, cost("rounds to target", "round"))
@@ -56,6 +63,7 @@ PEERS = (final_percent("peers' accuracy [%]", "nodes_accuracy"), final_percent("
 
 MEASURES = {
     "speeds": (cost("seconds to target", "time"), ACCURACY, TRAFFIC),
+    "rare": (SLOW_ACCURACY, ACCURACY, TRAINING_LOSS),
     "participation": (ACCURACY,),
     "skewed": DATA,
     "alike": DATA,
