@@ -17,7 +17,7 @@ settings:
   strategy.weighting: uniform
   problem.metrics: [accuracy, {_target_: experiments.which.slow_accuracy.slow_accuracy}]
   problem.evaluate_train: true
-  eval_seconds: 30
+  eval_seconds: 90
 budget: {time_limit: 900}
 seeds: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]
 tuning: {seeds: [100], by: late}

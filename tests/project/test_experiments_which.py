@@ -107,11 +107,12 @@ def test_without_noise_and_sampling_admm_is_rerce() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MEASURES)
-def test_a_study_is_valid(name: str) -> None:
+def test_a_study_is_valid(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)  # for the paths of tables
     study = study_of(name)
     settings = {key: "embedded" if key == "data" else value for key, value in study.settings.items()}
     methods = [replace(each, settings={**each.settings, **each.points[0]}, grid={}) for each in study.methods]
-    plan = Plan(replace(study, settings=settings, methods=methods), [], trust=name == "noise", rerun=False)
+    plan = Plan(replace(study, settings=settings, methods=methods), [], trust=name in ("noise", "rare"), rerun=False)
     assert not plan.warnings
 
 
