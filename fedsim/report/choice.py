@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedsim.core.checks import check_choice
+from fedsim.core.directions import TRAIN_SET
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
@@ -39,7 +40,8 @@ def validation_column(
 ) -> str:
     """Return the column by which a choice for ``metric`` is made, such as ``val_accuracy`` or ``nodes_val_loss``.
 
-    Problems with a known solution hold no examples out, so their metric itself is the result.
+    Problems with a known solution hold no examples out, so their metric itself is the result. So is a metric on the
+    training set.
 
     Args:
         metric: name of the metric.
@@ -54,7 +56,8 @@ def validation_column(
         return twin
     words = metric.split("_")
     is_convex = str((config.get("problem") or {}).get("_target_")).startswith("fedsim.problems.convex")
-    if metric in columns and ("val" in words or words[-1] == "distance" or is_convex or known_solution):
+    has_no_test_data = "val" in words or TRAIN_SET in metric
+    if metric in columns and (has_no_test_data or words[-1] == "distance" or is_convex or known_solution):
         return metric
     others = [name.removeprefix("val_") for name in columns if name.startswith("val_")]
     remedy = f"take the metric {' or '.join(others)}" if others else "hold some out, as by problem.validation=0.1"

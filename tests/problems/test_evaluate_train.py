@@ -18,6 +18,7 @@ from fedsim.communication.privacy import GaussianNoise
 from fedsim.data.partitions import Iid, Sampled
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.problems.sharing import PRIVATE
+from fedsim.report.choice import validation_column
 from fedsim.runs.meanings import examples_in
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
@@ -94,6 +95,10 @@ def test_it_changes_nothing_else_and_goes_on_after_a_stop(tmp_path):
     assert hashes(whole) == hashes(plain)
     assert whole.metrics.drop(columns=["train_set_loss", "train_set_accuracy"]).equals(plain.metrics)
     assert resumed.metrics.equals(whole.metrics)
+
+
+def test_a_study_may_tune_by_it():
+    assert validation_column("train_set_loss", ["loss", "val_loss", "train_set_loss"], {}) == "train_set_loss"
 
 
 def test_a_private_run_lists_it_as_not_covered():
