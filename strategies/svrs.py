@@ -83,6 +83,7 @@ class ProximalStep(LocalSGD):
         solver_steps: K.
     """
 
+    lr: float = 0.1
     solver_steps: int = 20
 
     @override

@@ -19,7 +19,7 @@ __all__: list[str] = []
 _Class = TypeVar("_Class", bound=type[Any])
 
 
-def warming_up(call: Any) -> Any:
+def warming_up(call: Any) -> Callable[..., float]:
     """Return a schedule's ``__call__`` with the warm-up, which a call by ``super()`` does not apply again."""
 
     @functools.wraps(call)

@@ -1065,7 +1065,7 @@ def _held_out(problem: Supervised) -> ExampleSet:
 
 def _train_set(problem: Supervised) -> SomeRows:
     """The examples on which the clients train. Those that several clients share count once."""
-    return SomeRows(_held_out(problem), problem.training_rows(np.arange(problem.clients)).unique())
+    return SomeRows(_held_out(problem), torch.unique(problem.training_rows(np.arange(problem.clients))))
 
 
 def gradients_of(problem: Supervised) -> Gradients:
