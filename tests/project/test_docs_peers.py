@@ -1,4 +1,4 @@
-"""The guide's push-sum and gradient tracking against plain loops and the optimum, and directed graphs."""
+"""The guide's methods against plain loops and the optimum, and directed graphs."""
 
 import re
 import sys
@@ -15,7 +15,10 @@ from torch import nn
 
 import fedsim
 from fedsim.communication.compression import TopK
+from fedsim.core.randomness import Randomness
+from fedsim.data.partitions import Natural
 from fedsim.devices.availability import Markov
+from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.network import ConstantNetwork
 from fedsim.topology import Pull, Ring
@@ -32,11 +35,11 @@ def guide(monkeypatch):
     """The guide's classes by name."""
     module = ModuleType("peers_guide")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    for name in NAMES:
+    for name in [*NAMES, "AsyncGossip"]:
         text = manual.snippet_with(f"class {name}", "docs/how-to/peers.md").text
         assert len(text.splitlines()) <= 30
         assert not re.search(r"\._", text)
-        exec(text.partition("\nmethod = ")[0], vars(module))
+        exec(re.split(r"\nmethod = |\nfedsim.simulate", text)[0], vars(module))
     return vars(module)
 
 
@@ -136,6 +139,69 @@ def test_gradient_tracking_only_averages_statistics(guide):
     for method in methods:
         simulate(method, 4, 3, problem=fedsim.Classification(data, model, buffers="average"))
     torch.testing.assert_close(*(method.models[:, -8:] for method in methods))
+
+
+def normalising():
+    return nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3), nn.Linear(3, 2))
+
+
+def replayed(run, first, x, y):
+    """Return the peers' states after the tasks and messages of a run, in which each peer has the examples x and y."""
+    models, inbox, sent = [first] * 4, [{} for _ in range(4)], {}
+    tasks = [(each.arrived, 0, each.client, None) for each in run.events.query("outcome == 'applied'").itertuples()]
+    messages = [(each.arrived, 1, each.dst, (each.src, each.sent)) for each in run.links.dropna().itertuples()]
+    for time, _, peer, origin in sorted(tasks + messages):
+        if origin is not None:
+            inbox[peer][origin[0]] = sent[origin]
+            continue
+        net = normalising()
+        net.load_state_dict(models[peer], strict=False)
+        nn.functional.cross_entropy(net(x), y).backward()
+        torch.optim.SGD(net.parameters(), lr=0.1).step()
+        states, inbox[peer] = [net.state_dict(), *inbox[peer].values()], {}
+        models[peer] = sent[peer, time] = {name: sum(each[name] for each in states) / len(states) for name in first}
+    return models
+
+
+@pytest.mark.repeats_except(1)
+@pytest.mark.parametrize("case", ["stragglers", "ties", "offline", "sparse"])
+def test_asynchronous_gossip_equals_a_replay_of_its_events(guide, case, monkeypatch, caplog):
+    x, y = torch.arange(32.0).sin().reshape(8, 4), torch.arange(8) % 2
+    data = fedsim.Dataset.from_clients([(x, y)] * 4, test=(x, y), scaling="none")
+    problem = fedsim.Classification(data, normalising(), Natural(), buffers="average", validation=0)
+    devices = {"compute": LognormalCompute(mean=1.0, sigma=0.7), "network": ConstantNetwork(latency=0.5)}
+    if case == "ties":
+        devices = {"network": ConstantNetwork(latency=0.5)}
+    elif case == "offline":
+        devices["availability"] = Markov(6, 2)
+    elif case == "sparse":
+        monkeypatch.setattr("fedsim.topology.MAXIMUM_DENSE", 0)
+    method = guide["AsyncGossip"](LOCAL.replace(batch_size=8))
+    run = simulate(method, 4, 6, problem=problem, **devices)
+    models = replayed(run, problem.layout.split(problem.initial()), x, y)
+    assert "1.running_var" in models[0]
+    torch.testing.assert_close([problem.layout.split(each) for each in method.models], models)
+    for name in models[0]:
+        torch.testing.assert_close(run.model[name], sum(each[name] for each in models) / 4)
+    assert set((run.links.src - run.links.dst) % 4) == {1, 3}
+    assert len(run.links) == 2 * run.summary["version"] >= 2 * 4 * 6
+    assert not caplog.text
+
+
+def test_a_resume_of_asynchronous_gossip_changes_no_bit(guide, tmp_path):
+    def run(**settings):
+        return simulate(guide["AsyncGossip"](LOCAL, Pull(1)), 4, 5, **unreliable(), **settings)
+
+    assert hashes(interrupted(run, tmp_path / "run", lambda sim: sim.round == 2)) == hashes(run())
+
+
+@pytest.mark.slow
+def test_the_graph_of_a_round_is_that_of_the_topology():
+    names = {}
+    exec(manual.snippet_with("the edges of round 2", "docs/how-to/peers.md").text, names)
+    weights = Pull(1).mixing_matrix(6, Randomness(0)("strategy: topology", 1), 1)
+    edges = {(src, dst) for dst, src in weights.nonzero().tolist() if src != dst}
+    assert sorted(zip(names["second"].src, names["second"].dst, strict=True)) == sorted(edges)
 
 
 class Arrows(fedsim.Topology):

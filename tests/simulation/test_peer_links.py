@@ -34,6 +34,27 @@ def sending(script):
     return Hooks(start=start, on_timer=on_timer)
 
 
+@pytest.mark.parametrize(
+    ("times", "latency", "queued"),
+    [
+        (np.arange(20) / 4, 0, 15),
+        (np.arange(8) / 1.6, 0, None),  # 5 of 8 have arrived
+        (np.zeros(20), 0, None),  # the run ends during its only exchange
+        (np.arange(5.0), 99, None),  # none has arrived, and none waits for a link
+    ],
+)
+def test_a_run_warns_if_most_messages_are_still_queued(times, latency, queued, caplog):
+    network = ConstantNetwork(down=16, up=8, latency=latency)  # each message takes 1 s on the uplink
+    strategy = sending([(float(at), 0, 1, 250_000) for at in times])
+    run = simulate(strategy, fedsim.Stop(time_limit=5.5), network=network, clients=2, cohort=2)
+    lines = [line for line in caplog.messages if "queued" in line]
+    if queued is None:
+        assert not lines
+    else:
+        assert run.links.arrived.isna().sum() == queued
+        assert [line.partition(":")[0] for line in lines] == [f"{queued} of 20 messages were still queued at the end"]
+
+
 def test_single_messages_wait_for_earlier_ones_on_either_link():
     # 1 MB takes 1 s on an uplink and 0.5 s on a downlink.
     script = [(0, 0, 1, 250_000), (0, 0, 2, 250_000), (5, 1, 0, 250_000), (5, 2, 0, 250_000), (5, 3, 0, 250_000)]

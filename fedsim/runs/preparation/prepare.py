@@ -51,6 +51,7 @@ from fedsim.simulation.compatibility import check
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.initial_statistics import InitialStatistics
 from fedsim.simulation.own_rounds import OwnRounds
+from fedsim.simulation.queued_messages import QueuedMessages
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Strategy
 
@@ -150,7 +151,7 @@ def complete(sim: Simulation, resumed: Any = None) -> None:
     if type(sim) is Simulation:  # subclasses measure their devices, and have rules of their own for real nodes
         check_devices(sim)
         check_endless(sim)
-    for kind in (OwnRounds, Bypasses, InitialStatistics):  # before the account in which tasks spend privacy
+    for kind in (OwnRounds, Bypasses, InitialStatistics, QueuedMessages):  # before the account that spends privacy
         if (account := kind.of(sim)) is not None:
             sim.add_account(account)
     prepare_privacy(sim, resumed)
