@@ -135,15 +135,30 @@ def _place(name: str) -> tuple[Any, str]:
     return pkgutil.resolve_name(owner), attribute
 
 
+def version() -> str:
+    """Return the installed release of Flower."""
+    return _nightly() or metadata.version("flwr")
+
+
+def _nightly() -> str | None:
+    """Return the version of ``flwr-nightly``, if installed. It overwrites the files of flwr, but not its version."""
+    try:
+        return metadata.version("flwr-nightly")
+    except metadata.PackageNotFoundError:
+        return None
+
+
 def changed(how: str) -> SimulationError:
     """Return the error for a release of flwr that differs from the tested one; ``how`` is such as ``"lacks x"``."""
-    version = metadata.version("flwr")
-    return SimulationError(f"flwr {version} {how}; fedsim is tested with flwr {TESTED}: pip install 'flwr=={TESTED}.*'")
+    remedy = f"pip install 'flwr=={TESTED}.*'"
+    if _nightly():
+        remedy = f"pip uninstall flwr flwr-nightly; {remedy}"
+    return SimulationError(f"flwr {version()} {how}; fedsim is tested with flwr {TESTED}: {remedy}")
 
 
 def require_supported() -> None:
     """Check the release of flwr before a deployment. Another one could open interfaces that the guard does not see."""
-    if not SpecifierSet(SUPPORTED).contains(metadata.version("flwr"), prereleases=True):
+    if not SpecifierSet(SUPPORTED).contains(version(), prereleases=True):
         raise changed("may have interfaces without fedsim's access control")
 
 

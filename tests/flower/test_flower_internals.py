@@ -27,13 +27,14 @@ from flwr.supercore.primitives.asymmetric import generate_key_pairs
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 from packaging.requirements import Requirement
 from support import TESTS
-from support.app_grid import descending
+from support.app_grid import AppGrid, descending
 
 import fedsim
 from fedsim.cli import doctor
 from fedsim.cli.main import main
 from fedsim.flower import guard, internals
 from fedsim.flower.simulated import App, FlowerApp
+from fedsim.strategies.fedbuff import FedBuff
 
 PUBLIC = {
     "flwr.app", "flwr.clientapp", "flwr.common", "flwr.server", "flwr.server.strategy", "flwr.server.workflow",
@@ -137,10 +138,20 @@ def test_the_doctor_names_what_flower_lacks(monkeypatch, capsys) -> None:
 
 @pytest.mark.parametrize("command", ["superlink", "supernode", "deploy"])
 def test_an_unknown_release_starts_no_deployment(command: str, undone, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(internals, "metadata", mock.Mock(version=lambda name: "2.0.0"))
+    monkeypatch.setattr(internals, "version", lambda: "2.0.0")
     assert main([command]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("fedsim: flwr 2.0.0 may have interfaces without fedsim's access control")
+
+
+@pytest.mark.parametrize("beside", [{}, {"flwr": f"{internals.TESTED}.0"}])
+def test_a_nightly_build_is_recognised_also_on_top_of_a_release(beside: dict, monkeypatch) -> None:
+    installed = {"flwr-nightly": "1.99.0.dev1", **beside}
+    monkeypatch.setattr(metadata, "version", lambda name: installed.get(name) or metadata.distribution("no such one"))
+    with pytest.raises(fedsim.SimulationError, match=r"flwr 1\.99\.0\.dev1 may .* pip uninstall flwr flwr-nightly"):
+        internals.require_supported()
+    _, run = AppGrid(descending()).serve(FedBuff(), 1)
+    assert run.manifest["versions"]["flwr"] == "1.99.0.dev1"
 
 
 def test_a_supernode_uploads_small_pieces_and_waits_for_them(undone, monkeypatch) -> None:

@@ -143,6 +143,21 @@ def test_an_asynchronous_server_gets_replies_as_they_arrive_and_sends_more():
     assert run.summary["outcomes"] == {"applied": 7, "pending": 3}
 
 
+@pytest.mark.parametrize("name", [None, "message_ids", "reply_to_message_ids"])
+def test_replies_are_pulled_by_either_name_or_without_a_filter(name):
+    seen = []
+
+    def main(grid):
+        first, *_ = grid.push_messages([to(0), to(1), to(2)])
+        time.sleep(3)
+        assert grid.pull_messages([]) == []
+        for _ in range(5):
+            seen.extend((asker(each), grid.sim.now) for each in grid.pull_messages(**({name: [first]} if name else {})))
+
+    flower(main, system={"compute": Given(2.0, 1.0, 7.0, 1.0)})
+    assert seen == ([(0, 3)] if name else [(1, 3), (0, 3), (2, 7)])
+
+
 def test_polling_without_a_wait_moves_time_to_the_next_event():
     seen = []
 

@@ -7,6 +7,7 @@ event loop, and converts between tasks and Flower's standard messages:
 - ``loop`` is the event loop, ``federation`` what the strategy sees of the clients, ``places`` which node is which;
 - ``tasks`` converts tasks to ``train`` messages, and ``replies`` to updates; ``arrays`` converts models to vectors;
 - ``rounds`` evaluates the model after each round, and collects Flower's ``Result``;
+- ``stopping`` calls the user's ``should_stop``;
 - ``mailboxes`` sends one message at a time to each node, and gives up on those that take too long;
 - ``older_clients`` converts messages for a ``NumPyClient``, and ``older_servers`` serves apps with a ``server_fn``;
 - ``work`` compares the times of real nodes with their work;

@@ -27,6 +27,7 @@ from fedsim.flower.dropin.places import Places
 from fedsim.flower.dropin.replies import read_weight
 from fedsim.flower.dropin.rounds import EvaluateFunction, Rounds
 from fedsim.flower.dropin.settings import DropInSettings
+from fedsim.flower.dropin.stopping import StopFunction
 from fedsim.flower.dropin.tasks import AppTasks
 from fedsim.flower.messages import MessageError
 from fedsim.flower.server.deployment import WallClockQueue
@@ -48,6 +49,7 @@ class AppRun(AppFederation):
         rounds: number of rounds.
         configs: the user's configurations of ``train`` and ``evaluate`` messages.
         evaluate_fn: evaluates a model at the server.
+        should_stop: returns True after the round that is to be the last.
     """
 
     queue: WallClockQueue
@@ -56,10 +58,11 @@ class AppRun(AppFederation):
     def __init__(
         self, strategy: Strategy, problem: ArrayModel, settings: DropInSettings, mailboxes: Mailboxes, places: Places,
         rounds: int, configs: tuple[Mapping[str, Any], Mapping[str, Any]], evaluate_fn: EvaluateFunction | None,
+        should_stop: StopFunction | None = None,
     ) -> None:  # fmt: skip
         super().__init__(strategy, problem, settings, mailboxes, places, rounds)
         self.queue, self.tasks = WallClockQueue(limit=self.queue.limit), AppTasks(self, configs[0])
-        self.history = Rounds(self, self.tasks, configs[1], evaluate_fn)
+        self.history = Rounds(self, self.tasks, configs[1], evaluate_fn, should_stop)
         self._ended: deque[Request] = deque()
         """The ``train`` messages that have ended, and of which the strategy will hear next."""
         self._rounds = self._updates_before_round = 0
@@ -165,6 +168,10 @@ class AppRun(AppFederation):
         """Poll the nodes. Run an instant if there are events, and otherwise wait."""
         if not self._ended:
             self._poll()
+        self.history.check_stop()
+        if self.stopped is not None:
+            self._end_run()
+            return
         available, due, elapsed = self._available(), self.queue.next_time(), self.host.now() - self._origin
         has_changed = bool((available != self.connections.connected).any())
         if not (self._ended or has_changed or (due is not None and due <= max(elapsed, self.queue.now))):
@@ -206,12 +213,28 @@ class AppRun(AppFederation):
         if self.tasks.valid_updates - self._updates_before_round >= self.cohort:
             self._rounds, self._updates_before_round = self._rounds + 1, self.tasks.valid_updates
         super()._end_instant()
-        if self.stopped is not None:
-            self.tasks.finish(None)  # so that the tasks of a further round are not sent
-        self.history.after_instant()
         if self.stopped is None:
-            return
+            self._evaluate_round()
+        if self.stopped is not None:
+            self._end_run()
+
+    def _evaluate_round(self) -> None:
+        """If a round has ended, begin its evaluation, and call ``should_stop`` if that is complete."""
+        self.mailboxes.holds_training = self.history.stopping.holds_training
+        self.history.after_instant()
+        if self.mailboxes.holds_training and self.history.unwritten:
+            self._await_evaluations()
+        self.history.check_stop()
+        self.mailboxes.holds_training = False
+
+    def _end_run(self) -> None:
+        self.tasks.finish(None)  # so that the tasks of a further round are not sent
+        self.history.after_instant()
         self.tasks.require_update()
+        self._await_evaluations()
+        self.history.check_stop()
+
+    def _await_evaluations(self) -> None:
         self._poll()
         while self.history.unwritten:
             self._wait_and_poll()

@@ -72,6 +72,8 @@ class Mailboxes:
         self.host, self.timeout = host, timeout
         self.older: bool | None = None
         """Whether the clients have Flower's older interface; None until a reply shows it."""
+        self.holds_training = False
+        """While True, ``train`` messages are not sent."""
         self._waiting: dict[int, list[Request]] = {}
         """The requests that are not sent yet, by node."""
         self._sent: dict[str, Request] = {}
@@ -115,6 +117,8 @@ class Mailboxes:
     def send(self) -> None:
         """Send the next message to each node that has none."""
         requests = [waiting[0] for node, waiting in self._waiting.items() if node not in self._at_node]
+        if self.holds_training:
+            requests = [each for each in requests if each.kind != "train"]
         if not requests:
             return
         ttl, now = LIVES * self.timeout / NS, self.host.now()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Request
 from fedsim.flower.dropin.replies import mean_metrics, metrics_only, read_weight
 from fedsim.flower.dropin.settings import ROUND_KEY, _RoundConfigs
+from fedsim.flower.dropin.stopping import EarlyStopping, StopFunction
 from fedsim.flower.dropin.tasks import AppTasks
 from fedsim.flower.messages import MessageError
 from fedsim.flower.simulated.models import metric_columns
@@ -51,6 +53,7 @@ class Rounds:
         tasks: its tasks.
         evaluate_config: the user's configuration of ``evaluate`` messages.
         evaluate_fn: evaluates a model at the server.
+        should_stop: returns True after the round that is to be the last.
     """
 
     def __init__(
@@ -59,10 +62,12 @@ class Rounds:
         tasks: AppTasks,
         evaluate_config: Mapping[str, Any],
         evaluate_fn: EvaluateFunction | None,
+        should_stop: StopFunction | None = None,
     ) -> None:
         self.sim, self._tasks, self._evaluate_fn = weakly(sim), tasks, evaluate_fn
         self._configs = _RoundConfigs(evaluate_config, sim.settings, "on_evaluate_config_fn")
         self.result = Result()
+        self.stopping = EarlyStopping(should_stop, sim.strategy)
         self.unwritten: deque[EndedRound] = deque()
         self._ended = self._evaluated = -1
         """The number of the last round that has ended, and of the last one that was evaluated."""
@@ -74,6 +79,8 @@ class Rounds:
         is_due = is_due and number > self._evaluated
         if number == self._ended and not is_due:
             return
+        if number != self._ended:
+            self.stopping.add(number, lambda: sim.arrays(sim.current))
         self._ended, host_progress = number, sim.host.end_round(number)
         if number >= ROUNDS_TO_JUDGE or sim.stopped is not None:
             sim.warn_of_unrelated_times()
@@ -86,6 +93,12 @@ class Rounds:
             columns = metric_columns(self.result.train_metrics_clientapp.get(number) or {}, "train_")
             columns |= metric_columns({**sim.strategy.metrics(sim), **sim.channel.metrics()}, "")
             self._evaluate(EndedRound(number, sim.evaluation.progress(), host_progress, columns))
+
+    def check_stop(self) -> None:
+        """Stop the run if ``should_stop`` returns True for one of the rounds whose evaluations are complete."""
+        incomplete = min((each.number for each in self.unwritten), default=math.inf)
+        if self.stopping.decide(self.result, incomplete):
+            self.sim.stop("should_stop")
 
     def _evaluate(self, ended: EndedRound) -> None:
         sim, settings = self.sim, self.sim.settings

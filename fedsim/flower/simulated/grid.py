@@ -164,8 +164,17 @@ class VirtualGrid(Grid, Timeline):
         return [message.metadata.message_id for message in batch]
 
     @override
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+    def pull_messages(
+        self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
+    ) -> list[Message]:
+        """Return the replies that have arrived to these messages, or to any. Flower 1.43 has renamed the argument."""
         self._begin_call()
+        if message_ids is None:
+            message_ids = reply_to_message_ids
+        elif reply_to_message_ids is not None:
+            raise TypeError("pull_messages takes only one of reply_to_message_ids and message_ids")
+        if message_ids is None:
+            message_ids = self._unanswered | self._arrived.keys()
         ids = frozenset(message_ids)
         if not ids & self._arrived.keys():
             self._note_poll(ids, free=1)
