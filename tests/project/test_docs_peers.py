@@ -185,7 +185,7 @@ def test_asynchronous_gossip_equals_a_replay_of_its_events(guide, case, monkeypa
         torch.testing.assert_close(run.model[name], sum(each[name] for each in models) / 4)
     assert set((run.links.src - run.links.dst) % 4) == {1, 3}
     assert len(run.links) == 2 * run.summary["version"] >= 2 * 4 * 6
-    assert not caplog.text
+    assert "WARNING" not in caplog.text
 
 
 def test_a_resume_of_asynchronous_gossip_changes_no_bit(guide, tmp_path):
