@@ -43,7 +43,7 @@ methods:
     strategy: afa_cs
     strategy.buffer_size: 5
     local.steps: 10
-    grid: {local.lr: [0.003, 0.01, 0.03, 0.1], strategy.server_lr: [0.01, 0.03, 0.1, 0.3]}
+    grid: {local.lr: [0.003, 0.01, 0.03, 0.1], strategy.server_lr: [0.03, 0.1, 0.3, 1]}
   FedCompass:
     strategy: fedcompass
     strategy.min_steps: 2
