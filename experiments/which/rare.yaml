@@ -38,7 +38,7 @@ methods:
     strategy.staleness: constant
     strategy.buffer_size: 5
     local.steps: 10
-    grid: {local.lr: [0.003, 0.01, 0.03, 0.1], strategy.server_lr: [0.125, 0.25, 0.5, 1]}
+    grid: {local.lr: [0.01, 0.03, 0.1, 0.3], strategy.server_lr: [0.06, 0.125, 0.25, 0.5]}
   AFA-CS:
     strategy: afa_cs
     strategy.buffer_size: 5
