@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.arguments import stored_setting
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Ids, Randomness
-from fedsim.devices.availability.base import ClassCounts
+from fedsim.devices.availability.base import Availability, ClassCounts
 from fedsim.devices.compute import Compute
 from fedsim.devices.flop_compute import FlopCompute
-
-if TYPE_CHECKING:
-    from fedsim.devices.system import System
+from fedsim.devices.network import Network
 
 __all__: list[str] = []
 
 
-def move_devices(system: System, classes: list[int], class_counts: ClassCounts, randomness: Randomness) -> None:
-    """Exchange the devices of a prepared system between its clients.
+def move_devices(
+    compute: Compute, network: Network, availability: Availability, class_counts: ClassCounts, randomness: Randomness
+) -> None:
+    """Exchange the devices of prepared models between the clients.
 
     A device is the processor, the bandwidths, and the row in each table. Other availability models and faults are
     drawn for each client, or follow from its data, so they stay.
@@ -28,8 +29,9 @@ def move_devices(system: System, classes: list[int], class_counts: ClassCounts, 
     Raises:
         ConfigError: if tables assign the devices, all devices are equally fast, or the data lack the classes.
     """
-    where, compute, network = f"compute.slow_classes={classes}", system.compute, system.network
-    models: dict[str, Any] = {"compute": compute, "network": network, "availability": system.availability}
+    classes = stored_setting(compute, "slow_classes")
+    where = f"compute.slow_classes={classes}"
+    models: dict[str, Any] = {"compute": compute, "network": network, "availability": availability}
     # Only compute models and those that read tables can take the draw of another client.
     movable = {group: model for group, model in models.items() if hasattr(model, "_fedsim_drawn_by")}
     for group, model in movable.items():

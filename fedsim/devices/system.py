@@ -104,10 +104,10 @@ class System:
         for model in (self.compute, self.network, self.availability, self.faults):
             getattr(model, "__dict__", {}).pop("_fedsim_drawn_by", None)  # of an earlier run
             model.prepare(clients, randomness)
-        if classes := stored_setting(self.compute, "slow_classes"):
+        if stored_setting(self.compute, "slow_classes"):
             from fedsim.devices.slow_classes import move_devices
 
-            move_devices(self, classes, class_counts, randomness)
+            move_devices(self.compute, self.network, self.availability, class_counts, randomness)
         self.costs.prepare(self.compute, clients)
         self._check_pace()
         overridden = (
