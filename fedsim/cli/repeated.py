@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import NamedTuple
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, FedsimError
@@ -16,6 +17,13 @@ from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.members import Action, identity_beside, only_processor_differs
 
 __all__: list[str] = []
+
+
+class _Difference(NamedTuple):
+    """How a stored run differs from the planned one, and whether ``fedsim resume`` then needs ``--allow-changes``."""
+
+    text: str
+    needs_flag: bool = False
 
 
 def action_for_run(assembly: Assembly) -> Action:
@@ -39,7 +47,7 @@ def action_for_run(assembly: Assembly) -> Action:
     except FedsimError as error:
         raise ConfigError(f"{refusal}; {error}") from None
     if difference := _difference(stored, assembly):
-        raise ConfigError(f"{refusal}; its run {difference}; {_advice(stored, path)}")
+        raise ConfigError(f"{refusal}; its run {difference.text}; {_advice(stored, path, difference)}")
     if stored.finished:
         return Action.SKIP
     if assembly.strategy.no_checkpoint_reason is not None:
@@ -48,25 +56,28 @@ def action_for_run(assembly: Assembly) -> Action:
     return Action.RESUME
 
 
-def _difference(stored: Run, assembly: Assembly) -> str:
-    """Return how a stored run differs from the planned one, by the comparison of sweeps; empty if it does not."""
+def _difference(stored: Run, assembly: Assembly) -> _Difference | None:
+    """Return how a stored run differs from the planned one, by the comparison of sweeps; None if it does not."""
     if stored.manifest.get("clock") == "wall":
-        return "is a deployment"
+        return _Difference("is a deployment")
     identity = identity_beside(stored, assembly)
     if settings := setting_changes(stored, assembly.config, identity):
-        return f"has other settings ({settings[0]})"
+        return _Difference(f"has other settings ({settings[0]})")
     identity = with_files_of(stored.manifest, identity)
     changed = "; ".join(differences(stored.manifest, identity))
     if changed and not only_processor_differs(stored.manifest, identity):
-        return f"was made with other code or versions ({changed})"
+        return _Difference(f"was made with other code or versions ({changed})", needs_flag=True)
     if changed and not stored.finished:  # the spare jobs of an array may get any node
-        return f"was started on another processor ({changed}), which Slurm's --constraint can request"
+        text = f"was started on another processor ({changed}), which Slurm's --constraint can request"
+        return _Difference(text, needs_flag=True)
     if Inputs().has_other_data(assembly.config, assembly.choices, stored):
-        return "was made with other data"
-    return ""
+        return _Difference("was made with other data")
+    return None
 
 
-def _advice(stored: Run, path: Path) -> str:
+def _advice(stored: Run, path: Path, difference: _Difference) -> str:
     if stored.finished:
         return f"it is complete, and {resume_command(path)} can only extend it if it has checkpoint.keep_final=true"
+    if difference.needs_flag:
+        return f"to continue it nevertheless: {resume_command(path)} --allow-changes"
     return f"to continue it with its own settings and data: {resume_command(path)}"

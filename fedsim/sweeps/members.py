@@ -192,18 +192,20 @@ def _action_for(
         file = f", or restore {identity['data_path']}" if identity["data_path"] else ""
         redo = "; --redo repeats only such runs" if offers_redo else ""
         raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}{redo}")
-    changed = "; ".join(differences(old_manifest, with_files_of(old_manifest, identity)))
+    present = with_files_of(old_manifest, identity)
+    changed, has_moved = "; ".join(differences(old_manifest, present)), only_processor_differs(old_manifest, present)
     redo = ""
     if offers_redo and (edited_code(old_manifest, identity) or rewritten_files(old_manifest, identity)):
         redo = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
     if complete and not settings:
+        how = "on another processor" if has_moved else "with other code or versions"
         if changed:
-            warn(f"{path}: is complete, but was made with other code or versions ({changed}){redo}")
+            warn(f"{path}: is complete, but was made {how} ({changed}){redo}")
         return Action.SKIP
     if changed and pause_status(path):  # a pause must change no result, also on another kind of machine
         return Action.REPLACE
     if changed and not allow_changes:
-        if only_processor_differs(old_manifest, with_files_of(old_manifest, identity)):
+        if has_moved:
             if not any(path.glob("checkpoint/checkpoint-*")):  # a resume would start from the beginning, too
                 return Action.REPLACE
             raise OtherProcessorError(path, changed)

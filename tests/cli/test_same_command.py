@@ -87,6 +87,7 @@ def test_another_run_is_refused(other: str, is_stopped: bool, capsys: pytest.Cap
     assert line.startswith("fedsim: out=job: exists already, give another directory or overwrite=true")
     assert f"other {other}" in line
     assert "fedsim resume job" in line
+    assert line.endswith("fedsim resume job --allow-changes") == (is_stopped and other == "code")
     assert files() == before
 
 

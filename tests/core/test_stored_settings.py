@@ -8,8 +8,10 @@ import numpy as np
 import yaml
 from hydra.utils import get_object
 
+from fedsim.core.arguments import settings_of
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Dirichlet, LabelTable
+from fedsim.optimizers import CosineDecay, Schedule
 
 
 def test_the_arguments_of_each_dataclass_are_its_fields():
@@ -18,7 +20,16 @@ def test_the_arguments_of_each_dataclass_are_its_fields():
     kinds = list(filter(dataclasses.is_dataclass, map(get_object, names)))
     assert kinds
     for kind in kinds:
-        assert set(inspect.signature(kind).parameters) == {each.name for each in dataclasses.fields(kind) if each.init}
+        fields = {each.name for each in dataclasses.fields(kind) if each.init}
+        assert set(inspect.signature(kind).parameters) == fields | ({"warmup"} if issubclass(kind, Schedule) else set())
+
+
+def test_the_warmup_of_a_schedule_is_a_setting_although_it_is_no_field():
+    own = dataclasses.make_dataclass("Own", [("scale", float)], bases=(Schedule,))
+    own.__module__ = __name__
+    assert settings_of(CosineDecay(5, warmup=2))["warmup"] == settings_of(own(0.5, warmup=2))["warmup"] == 2
+    assert settings_of(CosineDecay(5))["warmup"] == 0
+    assert "warmup" not in settings_of(own(0.5))
 
 
 def test_the_seed_of_a_partition_is_an_attribute_unless_a_subclass_has_its_own():

@@ -23,6 +23,7 @@ from fedsim.runs.provenance.identity import (
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
+from fedsim.runs.storage.directory import resume_command
 from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN
 
 MOST_NAMED = 8
@@ -131,7 +132,9 @@ def _changes(stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> 
     if changed and not allow_changes:
         old_kernel, kernel = (each.get("execution", {}).get("kernel") for each in (old_identity, identity))
         advice = f"use pool.kernel={old_kernel} as before; " if old_kernel and kernel and old_kernel != kernel else ""
-        how = "fedsim resume --allow-changes" if identity["choices"] else "allow_changes=True, like --allow-changes"
+        how = "allow_changes=True, like --allow-changes"
+        if identity["choices"] and out is not None:
+            how = f"{resume_command(out)} --allow-changes"
         raise ConfigError(
             f"{out}: code or environment have changed since it was started ({'; '.join(changed)}), so its results may "
             f"not be reproducible; {advice}to continue nevertheless: {how}"
