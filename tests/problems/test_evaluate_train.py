@@ -33,7 +33,9 @@ def problem_of(model=None, partition=None, data=None, evaluate_train=True, **mor
 
 
 def run(problem, **more):
-    return fedsim.simulate(FedAvg(weighting="uniform"), problem, stop=fedsim.Stop(rounds=2), clients=4, cohort=4, **more)
+    return fedsim.simulate(
+        FedAvg(weighting="uniform"), problem, stop=fedsim.Stop(rounds=2), clients=4, cohort=4, **more
+    )
 
 
 def measured(module, rows):
