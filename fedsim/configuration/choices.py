@@ -37,7 +37,7 @@ from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import DictConfig, OmegaConf
 from typing_extensions import override
 
-from fedsim.configuration.constructors import defaults, locate, meanings, parameters
+from fedsim.configuration.constructors import defaults, listed_defaults, locate, meanings, parameters
 from fedsim.configuration.experiments import for_hydra
 from fedsim.configuration.yaml_files import SUFFIXES, decode, read_settings, yaml_source
 from fedsim.core.checks import suggest
@@ -312,7 +312,7 @@ def load_choice(group: str, path: Path) -> DictConfig:
         return OmegaConf.create(for_hydra(config, (*PARTS, *EXECUTION), path))
     # A file with `defaults` changes another choice. The defaults of the class would replace the values of this choice.
     if isinstance(config.get("_target_"), str) and "defaults" not in config:
-        config = {**defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ())), **config}
+        config = {**listed_defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ())), **config}
     return OmegaConf.create(config)
 
 
@@ -416,7 +416,7 @@ class ChoiceSource(ConfigSource):
         if path is None and old_choice in OLD_CHOICES:
             target = f"fedsim.{OLD_CHOICES[old_choice]}"
             warn(old_choice, target)
-            section = OmegaConf.create({**defaults(target, old_choice), "_target_": target})
+            section = OmegaConf.create({**listed_defaults(target, old_choice), "_target_": target})
             return ConfigResult(self.provider, self.full_path(), section, {"package": None})
         if path is None:
             raise ConfigLoadError(f"{config_path}: not found")

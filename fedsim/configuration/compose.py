@@ -54,6 +54,7 @@ from fedsim.configuration.own_defaults import adapter_overrides, own_default_ove
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.core.repeats import keep_for_run, run_warnings
+from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 
@@ -309,8 +310,8 @@ def _set_value(config: DictConfig, override: Override) -> None:
         raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra)), key)
     is_old = key in OLD_KEYS and is_old_key(key, section.get("_target_"), config.hydra.runtime.choices.get("strategy"))
     is_missing = isinstance(section, DictConfig) and name not in section.keys()  # noqa: SIM118  `in` is false for "???"
-    if is_missing and not is_old and not _is_unlisted(section, parent, name):
-        known = [str(each) for each in section if each not in ("_target_", "hydra")]
+    if is_missing and not is_old and name not in (unlisted := _unlisted(section, parent)):
+        known = [str(each) for each in (*section, *unlisted) if each not in ("_target_", "hydra")]
         raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra)), key)
     if not isinstance(section, Container):
         raise ConfigError(f"{text}: {parent} is a single value and has no keys")
@@ -320,10 +321,13 @@ def _set_value(config: DictConfig, override: Override) -> None:
         raise ConfigError(f"{text}: {first_line(error)}") from None
 
 
-def _is_unlisted(section: DictConfig, key: str, name: str) -> bool:
-    """Return whether a user's class has a setting that its section lacks, because yaml cannot write the default."""
-    target = str(section.get("_target_", "fedsim."))
-    return not target.startswith("fedsim.") and name not in PROVIDED.get(key, ()) and name in parameters(target, key)
+def _unlisted(section: DictConfig, key: str) -> list[str]:
+    """Return the settings that a section lacks: our ``UNSET``, and a user's whose default yaml cannot write."""
+    if "_target_" not in section:
+        return []
+    target = str(section["_target_"])
+    names = parameters(target, key).keys() - section.keys() - set(PROVIDED.get(key, ()))
+    return sorted(names & dict(UNSET).keys() if target.startswith("fedsim.") else names)
 
 
 def compose_run(overrides: Sequence[str], folder: Path) -> tuple[dict[str, Any], dict[str, str]]:

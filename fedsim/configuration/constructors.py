@@ -25,7 +25,8 @@ from typing import Any
 
 from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumberError, UnknownKeyError, error_text
-from fedsim.core.introspection import signature
+from fedsim.core.introspection import is_fedsim, signature
+from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.given_code import given_object
 from fedsim.runs.provenance.stale_modules import renew_if_stale
@@ -259,6 +260,18 @@ def defaults(dotted: str, key: str, provided: Collection[str] = ()) -> dict[str,
         provided: parameters that are not settings, because their values are objects built from other groups.
     """
     return {name: value for name, value in _all_defaults(locate(dotted, key)).items() if name not in provided}
+
+
+def listed_defaults(dotted: str, key: str, provided: Collection[str] = ()) -> dict[str, Any]:
+    """Return the :func:`defaults` that a composed configuration has.
+
+    It lacks our ``UNSET`` settings. A command may put the user's class into a choice, whose own setting of such a name
+    would otherwise get our default.
+    """
+    found = defaults(dotted, key, provided)
+    if not is_fedsim(str(getattr(locate(dotted, key).__init__, "__module__", ""))):
+        return found
+    return {name: value for name, value in found.items() if (name, value) not in UNSET}
 
 
 def _all_defaults(target: Any) -> dict[str, Any]:

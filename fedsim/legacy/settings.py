@@ -149,7 +149,9 @@ def _move_keys(
         if new_group == "schedule":
             if choices.get("schedule") not in (None, "constant", "exponential"):
                 raise ConfigError(f"{old_key}={value}: is a schedule, as is schedule={choices['schedule']}; give one")
-            config["schedule"], choices["schedule"] = {"_target_": "fedsim.optimizers.ExponentialDecay"}, "exponential"
+            kept = {name: each for name, each in config.get("schedule", {}).items() if name == "warmup"}
+            config["schedule"] = {"_target_": "fedsim.optimizers.ExponentialDecay", **kept}
+            choices["schedule"] = "exponential"
         if new == "sampling" and value == ("online" if ".fedau." in section["_target_"] else "fixed"):
             value = None  # the strategy's default, so that the run has the same settings as one that leaves it out
         config[new_group][new] = value

@@ -143,7 +143,7 @@ def _how_trained(problem: Problem, jobs: Mapping[str, LocalSGD], engines: Sequen
     return f"{'one by one' if one_by_one else 'in stacks'}, by {' and '.join(sorted(names or {computed_by}))}"
 
 
-def _vmapped(problem: Problem, device: torch.device, flags: GpuFlags) -> list[Engine]:
+def _vmapped(problem: Problem, device: torch.device, flags: GpuFlags = DEFAULT_FLAGS) -> list[Engine]:
     """Return the engine for a problem that can be trained in stacks, else an empty list."""
     module = problem.stackable_module()
     if module is None:

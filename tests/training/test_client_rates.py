@@ -138,6 +138,11 @@ class OwnWarmup(CosineDecay):
         return self.floor if round < self.warmup else super().__call__(round)
 
 
+@dataclass
+class DefaultWarmup(CosineDecay):
+    warmup: int = 5
+
+
 def test_a_users_schedule_gets_the_warmup_once():
     configured = build({"_target_": f"{__name__}.Floored", "rounds": 2, "warmup": 4}, "schedule")
     for schedule in (configured, Floored(2, warmup=4), copy.deepcopy(configured)):
@@ -150,11 +155,17 @@ def test_a_subclass_keeps_its_own_warmup_and_the_order_of_its_arguments():
         assert [schedule(round) for round in range(3)] == [0.3, 0.3, 0.5 * (1 + math.cos(math.pi / 2))]
 
 
+def test_a_users_class_in_an_included_choice_keeps_the_default_of_its_own_warmup():
+    config = composed("schedule=cosine", f"schedule._target_={__name__}.DefaultWarmup")[0]
+    assert build(config["schedule"], "schedule").warmup == 5
+
+
 def test_new_settings_change_the_hash_only_if_they_are_set():
-    config = composed("problem=classification")[0]
-    added = {"schedule": ("warmup", 3), "compute": ("slow_classes", [0]), "problem": ("evaluate_train", True)}
-    for group, (name, value) in added.items():
-        without = {key: each for key, each in config[group].items() if key != name}
-        assert name in config[group]
-        assert config_sha256(config | {group: without}) == config_sha256(config)
-        assert config_sha256(config | {group: without | {name: value}}) != config_sha256(config)
+    def hashed(*words):
+        return config_sha256(composed("problem=classification", *words)[0])
+
+    assert hashed("schedule.warmup=0", "compute.slow_classes=null", "problem.evaluate_train=false") == hashed()
+    for word in ("schedule.warmup=3", "compute.slow_classes=[0]", "problem.evaluate_train=true"):
+        assert hashed(word) != hashed()
+    with pytest.raises(ConfigError, match="slow_classes"):
+        hashed("compute.slow_class=[0]")
