@@ -46,7 +46,8 @@ class Curves:
         results = {"metrics": pa.table({**steps, "accuracy": values, "val_accuracy": values}), "summary": {}}
         return Run(None, {}, {}, evaluations == 2, results | {"tasks": pa.table({"outcome": []})})
 
-    add = mark_pruned = warn_of_other_code = lambda *_: None
+    add = mark_pruned = warn_of_other_code = has_left = lambda *_: None
+    left = ()
 
 
 def tuned(grid, curve, **tuning):
