@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from inspect import getattr_static
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -15,7 +14,7 @@ from fedsim.core.arguments import Calls, Recorded, stored_setting
 from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import row_norms
-from fedsim.optimizers.warmup import accept_warmup, warming_up, with_warmup
+from fedsim.optimizers.warmup import accept_warmup, warming_up, with_warmup, wrap_method
 
 
 @with_warmup
@@ -44,7 +43,7 @@ class Schedule(Recorded):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        cls.__call__ = warming_up(getattr_static(cls, "__call__"))  # type: ignore[method-assign]
+        wrap_method(cls, "__call__", warming_up)
 
     @warming_up
     def __call__(self, round: int) -> float:

@@ -47,7 +47,14 @@ def accept_warmup(cls: type[Any]) -> None:
     """Add the keyword to the constructor of a user's schedule, unless it takes it already."""
     taken = inspect.signature(cls.__init__, follow_wrapped=False).parameters.values()
     if not any(each.name == "warmup" or each.kind is each.VAR_KEYWORD for each in taken):
-        cls.__init__ = _taking_warmup(cls.__init__)
+        wrap_method(cls, "__init__", _taking_warmup)
+
+
+def wrap_method(cls: type[Any], name: str, wrap: Callable[[Any], Any]) -> None:
+    """Wrap a method of a class, which may be inherited. The hash of a notebook's class still has the user's code."""
+    wrapper = wrap(inspect.getattr_static(cls, name))
+    wrapper._fedsim_written = [vars(cls)[name]] if name in vars(cls) else []
+    setattr(cls, name, wrapper)
 
 
 def _taking_warmup(constructor: Callable[..., None]) -> Any:

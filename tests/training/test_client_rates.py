@@ -19,6 +19,7 @@ from fedsim import ConfigError, LocalSGD
 from fedsim.configuration.constructors import build
 from fedsim.core.errors import ListForNumberError
 from fedsim.optimizers import CosineDecay, ExponentialDecay, LinearDecay, RefinedDecay, RexDecay, Schedule, StepDecay
+from fedsim.runs.provenance.given_code import _Digest
 from fedsim.runs.provenance.identity import config_sha256
 from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.fedavg import FedAvg
@@ -158,6 +159,24 @@ def test_a_subclass_keeps_its_own_warmup_and_the_order_of_its_arguments():
 def test_a_users_class_in_an_included_choice_keeps_the_default_of_its_own_warmup():
     config = composed("schedule=cosine", f"schedule._target_={__name__}.DefaultWarmup")[0]
     assert build(config["schedule"], "schedule").warmup == 5
+
+
+def test_the_version_of_a_notebooks_schedule_follows_its_code_and_not_the_use_of_warmup():
+    @dataclass
+    class Falling(Schedule):
+        scale: float = 1.0
+
+        def __call__(self, round):
+            return self.scale / (round + 1)
+
+    def version():
+        return _Digest(Falling).definition()
+
+    before = version()
+    Falling(warmup=2)
+    assert version() == before
+    Falling.__call__.__wrapped__.__defaults__ = (0,)
+    assert version() != before
 
 
 def test_new_settings_change_the_hash_only_if_they_are_set():

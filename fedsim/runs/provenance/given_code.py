@@ -187,8 +187,7 @@ class _Digest:
             return value.__qualname__, sys.modules[value.__module__]
         if isinstance(value, type) and (value.__module__ == "__main__" or "<locals>" in value.__qualname__):
             self.classes.append(value)
-            own = sorted((name, each) for name, each in vars(value).items() if name not in _BOOKKEEPING)
-            return value.__name__, value.__bases__, *own
+            return value.__name__, value.__bases__, *sorted(_written_members(value))
         if isinstance(value, FunctionType):
             cells = [each.cell_contents for each in value.__closure__ or () if "empty" not in repr(each)[:30]]
             names = sorted(global_names(value.__code__) & value.__globals__.keys())
@@ -210,6 +209,15 @@ class _Digest:
         if isinstance(value, (list, set)):
             return (frozenset(value) if isinstance(value, set) else tuple(value),)
         return _data_of(value)
+
+
+def _written_members(cls: type) -> Iterator[tuple[str, Any]]:
+    """Yield the attributes of a class by name, without the wrappers that fedsim adds to a schedule."""
+    for name in vars(cls).keys() - _BOOKKEEPING:
+        members = [vars(cls)[name]]
+        if isinstance(members[0], FunctionType):
+            members = getattr(members[0], "_fedsim_written", members)
+        yield from ((name, each) for each in members)
 
 
 def _imported_in(code: CodeType) -> Iterator[str]:
