@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.choices import EXECUTION, PROVIDED
-from fedsim.configuration.constructors import defaults, locate, parameters
+from fedsim.configuration.constructors import listed_defaults, locate, parameters
 from fedsim.core.errors import CodeError
 from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
@@ -63,7 +63,7 @@ def completed(config: Mapping[str, Any]) -> dict[str, Any]:
         if "_target_" in section:
             dotted, target_key = str(section["_target_"]), f"{key}._target_"
             # Hydra has completed the sections of groups with defaults, but not the sections within them.
-            added = {} if "." in key else defaults(dotted, target_key, PROVIDED.get(key, ()))
+            added = {} if "." in key else listed_defaults(dotted, target_key, PROVIDED.get(key, ()))
             accepted = parameters(dotted, target_key)
             added |= {
                 name: each for name, each in old_behaviour(locate(dotted, target_key)).items() if name in accepted
