@@ -1,14 +1,14 @@
 """The arithmetic of a gossip step in which some peers may be offline.
 
-A step replaces each of its *parts* ``x``, such as the models and their push-sum weights, by ``W x``. With a compression
+A step replaces each of its tensors ``x``, such as the models and their push-sum weights, by ``W x``. With a compression
 ``C``, it follows CHOCO-SGD (Koloskova et al. 2019, arXiv 1902.00340). The neighbours of peer ``i`` have an inexact copy
-``h_i`` of each part of the model's size, at first 0::
+``h_i`` of each tensor of the model's size, at first 0::
 
     h_i <- h_i + C(x_i - h_i)
     x_i <- x_i + consensus * (sum_j W_ij h_j - h_i)
 
-Other parts are sent in full, because a codec could round a weight to 0. They take the same step with ``h = x``, so that
-a model and its weight are mixed at the same rate.
+Other tensors are sent in full, because a codec could round a weight to 0. They take the same step with ``h = x``, so
+that a model and its weight are mixed at the same rate.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _AS_TUPLE = "send a tuple that begins with the models [clients, d], such as (mod
 
 
 def overwrites(sim: RunState) -> bool:
-    """Return whether :func:`mixed_parts` with ``in_place`` overwrites the vectors of a run on a ring."""
+    """Return whether :func:`mixed_tensors` with ``in_place`` overwrites the vectors of a run on a ring."""
     ring = Ring().mixing_matrix(sim.clients, Draw(0))
     return not sim.channel.compression.active and rounds_all_columns_alike(ring, sim.layout.dtype)
 
@@ -46,36 +46,38 @@ def one_matrix(given: Any) -> Tensor:
     return torch.as_tensor(given)
 
 
-def checked_parts(sim: RunState, vectors: Gossip, rows: int, matrix: Tensor, keep_variance: bool) -> dict[str, Tensor]:
-    """Return the parts of a step, which must have ``rows`` rows, by their names in ``Transfer.tensors``."""
+def checked_tensors(
+    sim: RunState, vectors: Gossip, rows: int, matrix: Tensor, keep_variance: bool
+) -> dict[str, Tensor]:
+    """Return the tensors of a step, which must have ``rows`` rows, by their names in ``Transfer.tensors``."""
     if isinstance(vectors, (tuple, list)):
-        parts = {str(number): part for number, part in enumerate(vectors)}
+        tensors = {str(number): tensor for number, tensor in enumerate(vectors)}
     else:
-        parts = {"mixed": vectors}
+        tensors = {"mixed": vectors}
     count = sim.clients
-    have_rows = all(isinstance(x, Tensor) and x.ndim in (1, 2) and len(x) == rows for x in parts.values())
-    if not parts or not have_rows or matrix.shape != (count, count):
-        got = [tuple(x.shape) if isinstance(x, Tensor) else type(x).__name__ for x in parts.values()]
+    have_rows = all(isinstance(x, Tensor) and x.ndim in (1, 2) and len(x) == rows for x in tensors.values())
+    if not tensors or not have_rows or matrix.shape != (count, count):
+        got = [tuple(x.shape) if isinstance(x, Tensor) else type(x).__name__ for x in tensors.values()]
         raise ValueError(
             f"exchange needs vectors [{count}, {sim.layout.size}] and a mixing matrix [{count}, {count}], got {got} "
             f"and {tuple(matrix.shape)}; vectors may also be a tensor [{count}] or [{count}, width], or a tuple of such"
         )
-    _check_settings(sim, parts, keep_variance)
-    for name, part in parts.items():
-        if _is_like_models(sim, part):
-            parts[name] = part.to(sim.layout.dtype)
-        elif not part.is_floating_point():
-            parts[name] = part.float()
-    return {name: part.detach() for name, part in parts.items()}
+    _check_settings(sim, tensors, keep_variance)
+    for name, tensor in tensors.items():
+        if _is_like_models(sim, tensor):
+            tensors[name] = tensor.to(sim.layout.dtype)
+        elif not tensor.is_floating_point():
+            tensors[name] = tensor.float()
+    return {name: tensor.detach() for name, tensor in tensors.items()}
 
 
-def _check_settings(sim: RunState, parts: dict[str, Tensor], keep_variance: bool) -> None:
-    """Reject the settings that need to tell the models from the other columns, if the parts do not show them."""
-    like_models = [_is_like_models(sim, part) for part in parts.values()]
+def _check_settings(sim: RunState, tensors: dict[str, Tensor], keep_variance: bool) -> None:
+    """Reject the settings that need to tell the models from the other columns, if the tensors do not show them."""
+    like_models = [_is_like_models(sim, tensor) for tensor in tensors.values()]
     step = f"a gossip step of {type(sim.strategy).__name__}"
     if keep_variance and not like_models[0]:
         raise ConfigError(f"strategy.keep_variance=true: finds no weight matrices in {step}; {_AS_TUPLE}")
-    if sim.layout.declared_bytes is not None and "mixed" in parts and not like_models[0]:
+    if sim.layout.declared_bytes is not None and "mixed" in tensors and not like_models[0]:
         raise ConfigError(f"problem: only declares the size of its model, so that of {step} is unknown; {_AS_TUPLE}")
     if not sim.channel.compression.active:
         return
@@ -90,15 +92,15 @@ def _check_settings(sim: RunState, parts: dict[str, Tensor], keep_variance: bool
         )
 
 
-def _is_like_models(sim: RunState, part: Tensor) -> bool:
-    return part.shape[1:] == (sim.layout.size,)
+def _is_like_models(sim: RunState, tensor: Tensor) -> bool:
+    return tensor.shape[1:] == (sim.layout.size,)
 
 
-def part_bytes(sim: RunState, part: Tensor) -> int:
-    """Return the size of a part in one message."""
-    if _is_like_models(sim, part):
+def tensor_bytes(sim: RunState, tensor: Tensor) -> int:
+    """Return the size of a tensor in one message."""
+    if _is_like_models(sim, tensor):
         return sim.channel.vector_bytes
-    return part.shape[1:].numel() * part.element_size()
+    return tensor.shape[1:].numel() * tensor.element_size()
 
 
 def step_weights(sim: RunState, mixing_matrix: Tensor) -> Tensor:
@@ -148,8 +150,8 @@ def check_edges(sim: RunState, src: NDArray[np.int64], dst: NDArray[np.int64]) -
     channel.gossip_edges = edges
 
 
-def mixed_parts(
-    sim: RunState, parts: dict[str, Tensor], weights: Tensor, keep_variance: bool, in_place: bool,
+def mixed_tensors(
+    sim: RunState, tensors: dict[str, Tensor], weights: Tensor, keep_variance: bool, in_place: bool,
     peers: NDArray[np.int64] | None,
 ) -> dict[str, Tensor]:  # fmt: skip
     """Return the result of :meth:`~fedsim.simulation.links.Links.exchange`, given :func:`step_weights`."""
@@ -157,31 +159,31 @@ def mixed_parts(
     in_place = in_place and not compression.active  # which mixes copies that it keeps
     mixed: dict[str, Tensor] = {}
     vectors = 0
-    for position, (name, part) in enumerate(parts.items()):
+    for position, (name, tensor) in enumerate(tensors.items()):
         mixing: Callable[..., Tensor] = mix
         if keep_variance and position == 0:
             mixing = partial(mix_with_variance, layout=sim.layout)
         if peers is not None:
             mixing = partial(_mix_online, mixing, peers, sim.system.availability.online)
         mixing = partial(mixing, weights, in_place=in_place)
-        if _is_like_models(sim, part):
-            mixed[name] = sim.channel.gossip(part, mixing, sim.queue.now, vectors)
+        if _is_like_models(sim, tensor):
+            mixed[name] = sim.channel.gossip(tensor, mixing, sim.queue.now, vectors)
             vectors += 1
         else:
-            mixed[name] = mixing(part.reshape(len(part), -1)).reshape(part.shape)
+            mixed[name] = mixing(tensor.reshape(len(tensor), -1)).reshape(tensor.shape)
             if compression.active:
-                mixed[name] = part.lerp(mixed[name], compression.consensus)
+                mixed[name] = tensor.lerp(mixed[name], compression.consensus)
     return mixed
 
 
 def step_result(tensors: dict[str, Tensor], clients: int) -> Any:
     """Return what ``on_exchange`` gets, a tensor or a tuple, given ``Transfer.tensors``."""
-    parts = [part for name, part in tensors.items() if name != "rows"]
+    mixed = [x for name, x in tensors.items() if name != "rows"]
     if "rows" in tensors:
-        parts = [x.new_zeros(clients, *x.shape[1:]).index_copy_(0, tensors["rows"], x) for x in parts]
+        mixed = [x.new_zeros(clients, *x.shape[1:]).index_copy_(0, tensors["rows"], x) for x in mixed]
     if "mixed" in tensors:
-        return parts[0]
-    return tuple(parts)
+        return mixed[0]
+    return tuple(mixed)
 
 
 def _mix_online(

@@ -29,12 +29,12 @@ from fedsim.federation import SERVER, Gossip
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.gossip import (
     check_edges,
-    checked_parts,
-    mixed_parts,
+    checked_tensors,
+    mixed_tensors,
     one_matrix,
-    part_bytes,
     step_result,
     step_weights,
+    tensor_bytes,
 )
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.peer_links import PeerLinks
@@ -136,19 +136,19 @@ class Links:
         sim = self.sim
         mixing_matrix = one_matrix(mixing_matrix)
         given = sim.clients if peers is None else len(peers)
-        parts = checked_parts(sim, vectors, given, mixing_matrix, keep_variance)
+        sent = checked_tensors(sim, vectors, given, mixing_matrix, keep_variance)
         weights = step_weights(sim, mixing_matrix)
         # Each non-zero weight outside the diagonal is a message from the client of its column to the client of its row.
         sparse = weights.to_sparse().coalesce()
         dst, src = sparse.indices()[:, sparse.values() != 0].numpy()
         dst, src = dst[dst != src], src[dst != src]
         check_edges(sim, src, dst)
-        tensors = mixed_parts(sim, parts, weights, keep_variance, in_place, peers)
+        tensors = mixed_tensors(sim, sent, weights, keep_variance, in_place, peers)
         rows = torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
         if len(rows) < sim.clients == given and not sim.channel.compression.active:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
             tensors = {name: mixed[rows] for name, mixed in tensors.items()} | {"rows": rows}
-        nbytes = sum(part_bytes(sim, part) for part in parts.values())
+        nbytes = sum(tensor_bytes(sim, tensor) for tensor in sent.values())
         late, duration = self._between_clients(src, dst, nbytes)
         transfer = Transfer(
             tensors, gossip=True, tag=tag, src=src, dst=dst, nbytes=nbytes, sent_at=sim.queue.now,

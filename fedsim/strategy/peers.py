@@ -154,7 +154,7 @@ class Peers(Strategy):
         if not _avoids_copies(self, fed):
             return 4  # its model, the trained one, the reply, and the result of a gossip step
         in_round = 1 if fed._exchanges_in_place() else 2  # the reply is the trained model, and the result may be
-        shares = fed.online_share if _copies_only_members(self, fed) else None
+        shares = fed.online_share if _copies_only_online_peers(self, fed) else None
         return 1 + in_round * (1 if shares is None else float(shares.mean()))
 
     @override
@@ -223,7 +223,7 @@ class Peers(Strategy):
             fed.dispatch(clients, start=self.models[clients], transfer=False)
             return
         fed._dispatch_without_copy(clients, self.models)
-        if _copies_only_members(self, fed) and not fed.online.all():
+        if _copies_only_online_peers(self, fed) and not fed.online.all():
             self._fedsim_members = np.flatnonzero(fed.online)
             self._fedsim_trained = self.models.index_select(0, torch.from_numpy(self._fedsim_members))
         elif not self.redefines(Peers, "schedule"):  # another schedule reads the replies
@@ -264,7 +264,7 @@ class Peers(Strategy):
         self.mixing = True
 
     def _fedsim_with_online_peers(self, fed: Federation, models: Tensor) -> Tensor:
-        """Return the models of this round's members, after the peers that have come online have joined them."""
+        """Return the models of the peers that have taken part in this round, and of those that have come online."""
         if self._fedsim_members is None or fed.online[self._fedsim_members].sum() == fed.online.sum():
             return models
         rows = dict(zip(self._fedsim_members.tolist(), models, strict=True))
@@ -279,10 +279,8 @@ class Peers(Strategy):
                 f"complete, and pass only the models [{fed.clients}, {fed.layout.size}] to super().complete"
             )
         if self._fedsim_members is not None:
-            models, self._fedsim_members = (
-                self.models.index_copy_(0, torch.from_numpy(self._fedsim_members), models),
-                None,
-            )
+            models = self.models.index_copy_(0, torch.from_numpy(self._fedsim_members), models)
+            self._fedsim_members = None
         self.models = models
         self.in_round = False
         self.finished += 1
@@ -357,6 +355,6 @@ def _avoids_copies(strategy: Peers, fed: Federation) -> bool:
     return fed._has_large_model and override_in_round(strategy) is None
 
 
-def _copies_only_members(strategy: Peers, fed: Federation) -> bool:
+def _copies_only_online_peers(strategy: Peers, fed: Federation) -> bool:
     """Return whether a round needs no copy of the offline peers' models."""
     return strategy.mix_online_only and not strategy.redefines(Peers, "schedule") and _avoids_copies(strategy, fed)
