@@ -1,7 +1,7 @@
 """Composes the configuration of a run from overrides, with Hydra.
 
 - :func:`compose_run`: for one run.
-- :class:`Composer`: for many runs. A sweep calls it for each of its members.
+- :class:`Composer`: for many runs. A sweep calls it for each of its runs.
 - :func:`compose`: calls Hydra. Both of the above use it.
 """
 
@@ -38,13 +38,13 @@ from fedsim.configuration.choices import (
     read_choice,
 )
 from fedsim.configuration.constructors import parameters
+from fedsim.configuration.deriving import SUBDIR, Composed, FullComposition, key_without_numbers
 from fedsim.configuration.error_texts import first_line, unknown_choice, unknown_key
 from fedsim.configuration.hydra_versions import VERSION_BASE, new_singletons, plugin_choice, without_parent_folders
 from fedsim.configuration.inheritance import (
     ChosenParts,
 )
 from fedsim.configuration.inherited_config import with_inherited
-from fedsim.configuration.kinds import SUBDIR, Composed, Kind, kind_of
 from fedsim.configuration.other_files import is_own_group
 from fedsim.configuration.overrides import (
     parse,
@@ -105,7 +105,7 @@ class Composer:
         """Hydra's results and their warnings. Pickled, because loading is much faster than OmegaConf's ``deepcopy``."""
         self._templates: dict[tuple[str, ...], tuple[str, ...]] = {}
         """A key of ``_composed`` with only plain choices, by the same key without the names of these choices."""
-        self._kinds: dict[tuple[str, ...], Kind] = {}
+        self._full_compositions: dict[tuple[str, ...], FullComposition] = {}
         self._parts: dict[tuple[str, ...], ChosenParts] = {}
 
     def __call__(self, overrides: Sequence[str]) -> DictConfig:
@@ -119,28 +119,28 @@ class Composer:
     def settings(self, overrides: Sequence[str], number: int | None = None) -> Composed:
         """Return the settings of a run, with ``number`` as that of its job; errors as for a call.
 
-        Only the first run of each :mod:`kind <fedsim.configuration.kinds>` is composed in full.
+        Of runs that :mod:`differ only in numbers <fedsim.configuration.deriving>`, only the first is composed in full.
         """
         given = self._parse(overrides)
         parsed = _with_defaults(given)
-        key = kind_of(parsed)
-        kind = self._kinds.get(key)
-        if kind is None or (changes := kind.changes(parsed)) is None:
+        key = key_without_numbers(parsed)
+        full = self._full_compositions.get(key)
+        if full is None or (changes := full.changes(parsed)) is None:
             with run_warnings() as warned:
                 config, applied = self._in_full(given)
             _set_number(config, number)
-            kind, changes = Kind(config, parsed, list(warned)), {}
+            full, changes = FullComposition(config, parsed, list(warned)), {}
             if applied == parsed:
-                self._kinds[key] = kind
-        for text in kind.warnings:
+                self._full_compositions[key] = full
+        for text in full.warnings:
             keep_for_run(text)
         return Composed(
-            kind.values(changes),
-            dict(kind.choices),
+            full.values(changes),
+            dict(full.choices),
             list({each.key_or_group: str(each.input_line) for each in given}.values()),
-            str(changes.get(SUBDIR, kind.subdir)),
-            kind.needs_job,
-            partial(_config_of, kind.pickled, changes, given, number),
+            str(changes.get(SUBDIR, full.subdir)),
+            full.needs_job,
+            partial(_config_of, full.pickled, changes, given, number),
         )
 
     def _parse(self, overrides: Sequence[str]) -> list[Override]:
@@ -164,7 +164,7 @@ class Composer:
     def parts(self, overrides: Sequence[str]) -> ChosenParts:
         """Return the parts that overrides choose, also if these lack some of their keys."""
         given = self._parse(overrides)
-        key = kind_of(_with_defaults(given))
+        key = key_without_numbers(_with_defaults(given))
         if key not in self._parts:
             config, _, _ = with_inherited(given, self._chosen, self)
             self._parts[key] = ChosenParts.of(config, {each.key_or_group: each.value() for each in given})
@@ -177,7 +177,7 @@ class Composer:
         if other_overrides not in self._composed:
             with run_warnings() as warned:
                 composed = self._with_choices(other_overrides)
-                for plugin in ("launcher", "sweeper"):  # a member reads these names, which may be of a user's files
+                for plugin in ("launcher", "sweeper"):  # a run reads these names, which may be of a user's files
                     composed.hydra.runtime.choices[f"hydra/{plugin}"] = plugin_choice(composed, plugin)
                 check_unambiguous({each.key_or_group for each in parsed}, choice_names(composed.hydra), Path.cwd())
             self._composed[other_overrides] = pickle.dumps(composed), list(warned)
@@ -240,7 +240,7 @@ def _with_defaults(given: Sequence[Override]) -> list[Override]:
 
 
 def _config_of(pickled: bytes, changes: Mapping[str, Any], given: Sequence[Override], number: int | None) -> DictConfig:
-    """Return the configuration of a run, given that of another run of its kind."""
+    """Return the configuration of a run, given that of a run from which it differs only in numbers."""
     config: DictConfig = pickle.loads(pickled)
     for key, value in changes.items():
         OmegaConf.update(config, key, value)

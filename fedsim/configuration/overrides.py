@@ -32,7 +32,7 @@ from fedsim.legacy.settings import OLD_KEYS
 from fedsim.runs import print_warning
 
 MAX_MEMBERS = 10_000
-"""The largest number of members of a sweep. A member is one of its runs."""
+"""The largest number of runs of a sweep."""
 
 
 def read_words(words: Sequence[str]) -> list[str]:
@@ -116,7 +116,7 @@ def _how_to_quote(words: Sequence[str], index: int) -> str:
 
 @lru_cache(maxsize=1024)
 def _parsed(override: str) -> Override:
-    """Cached: Hydra's parser is slow, and the members of a sweep share most overrides."""
+    """Cached: Hydra's parser is slow, and the runs of a sweep share most overrides."""
     return OverridesParser.create().parse_overrides([override])[0]
 
 
@@ -177,10 +177,10 @@ def swept_values(override: Override) -> list[str]:
 
 
 def expand(overrides: Sequence[str]) -> list[list[str]]:
-    """Return the overrides of each member of a sweep: all combinations of the given values, in Hydra's order.
+    """Return the overrides of each run of a sweep: all combinations of the given values, in Hydra's order.
 
     Raises:
-        ConfigError: if a key cannot be swept, or the sweep has more than ``MAX_MEMBERS`` members.
+        ConfigError: if a key cannot be swept, or the sweep has more than ``MAX_MEMBERS`` runs.
     """
     parsed = parse(overrides)
     values_by_key: dict[str, list[str]] = {}

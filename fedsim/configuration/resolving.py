@@ -86,7 +86,7 @@ def resolved(config: DictConfig) -> dict[str, Any]:
         raise ConfigError(f"{error.full_key}: must be given") from None
     except OmegaConfBaseException as error:
         raise ConfigError(first_line(error)) from None
-    if "hydra" not in config and HydraConfig.initialized():  # a member of a sweep, which Hydra may have composed
+    if "hydra" not in config and HydraConfig.initialized():  # a run of a sweep, which Hydra may have composed
         translate(values, dict(HydraConfig.get().runtime.choices))
     for group in ("schedule", "selection"):  # some choices have a setting `rounds`, by default that of the run
         if values.get("rounds") is None and (values.get(group) or {}).get("rounds", 0) is None:

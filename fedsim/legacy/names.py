@@ -534,7 +534,8 @@ _EIGHTH = (
 )
 
 _NINTH = (
-    ("sweeps.member_process", "sweeps.member_output", "_PipeStream"),
+    ("sweeps.member_process", "sweeps.run_process"),
+    ("sweeps.run_process", "sweeps.run_output", "_PipeStream"),
     ("sweeps.processes", "retired.sockets", "LONGEST_FOLDER SOCKET_FOLDERS"),
 )
 

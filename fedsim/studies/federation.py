@@ -1,4 +1,4 @@
-"""The released function :func:`check_together`. Studies use :class:`~fedsim.sweeps.checks.MemberChecks`."""
+"""The released function :func:`check_together`. Studies use :class:`~fedsim.sweeps.checks.RunChecks`."""
 
 from __future__ import annotations
 

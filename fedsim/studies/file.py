@@ -168,8 +168,8 @@ def _on_base(content: dict[str, Any]) -> dict[str, Any]:
             methods[label], layers[label] = _changed(old, new), [old.settings, new.settings]
     base["base_settings"] = base.pop("settings", None)
     if content.get("budget") is not None or _vary(content.get("vary"), {}).keys() & LIMITS:
-        for part in (base, *base.get("scenarios", {}).values()):
-            part.pop("budget", None)
+        for section in (base, *base.get("scenarios", {}).values()):
+            section.pop("budget", None)
     if "seeds" not in content:
         tuning = _mapping("tuning", content.get("tuning")).get("seeds")
         base["seeds"] = [each for each in base["seeds"] if not isinstance(tuning, list) or each not in tuning]

@@ -23,11 +23,11 @@ from fedsim.runs.storage.pause import Pause
 from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import TUNING
-from fedsim.sweeps.checks import MemberChecks, print_alike_once
+from fedsim.sweeps.checks import RunChecks, print_alike_once
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings, runs_here
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.launcher import ProcessLauncher
-from fedsim.sweeps.loader import MemberLoader
+from fedsim.sweeps.loader import SweepConfigLoader
 from fedsim.sweeps.members import MemberRunner
 from fedsim.sweeps.naming import existing_names, member_key
 from fedsim.sweeps.other_launchers import wrapping_launchers
@@ -76,7 +76,7 @@ class Launch:
         paths = folders_of(runs, folder)
         runs = continue_shorter(runs, paths, folder)
         runner = MemberRunner(self._allow_changes, verbose=self._verbose, pause=pause, offers_redo=False)
-        checks = MemberChecks()
+        checks = RunChecks()
         runner.final_runs = self.final_runs if folder.name == TUNING and pause is None else 0
         doubts: list[str] = []
         if plugin_choice(config, "launcher") != "fedsim":  # fedsim's launcher does the same
@@ -85,18 +85,18 @@ class Launch:
                 checks.action_for(assembly, paths[each.name], runner, doubts.append, whole=False)
         print_alike_once(doubts)
         checks.forget_data()
-        members = [
+        overrides = [
             [*each.overrides, f"hydra.sweep.subdir={quoted(paths[each.name].name, literally=True)}"] for each in runs
         ]
         with initialized_hydra() as hydra, without_main_script(), wrapping_launchers():
-            context = HydraContext(MemberLoader(hydra.config_loader, runner), Callbacks(config))
+            context = HydraContext(SweepConfigLoader(hydra.config_loader, runner), Callbacks(config))
             launcher = Plugins.instance().instantiate_launcher(context, runner, config)
             if isinstance(launcher, ProcessLauncher):
                 launcher.finds_names = False
                 if self.plan is not None:
                     launcher.composer = self.plan.composer
                     launcher.seeds = OtherSeeds(self.plan.checked)
-            launcher.launch(members, initial_job_idx=0)
+            launcher.launch(overrides, initial_job_idx=0)
 
 
 @contextlib.contextmanager

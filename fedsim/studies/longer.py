@@ -14,7 +14,7 @@ from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, load_all, print_warning
 from fedsim.runs.pause_marks import pause_status
 from fedsim.studies.plan import PlannedRun
-from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.checks import RunChecks
 from fedsim.sweeps.members import Action, next_action
 from fedsim.sweeps.naming import member_key
 
@@ -25,7 +25,7 @@ def continue_shorter(runs: Sequence[PlannedRun], paths: Mapping[str, Path], fold
     stored = {each.path: each for each in load_all(kept, lambda _: None, unfinished=True)}
     # The copy of a run that the study still needs would be taken for that run.
     sources = [each for path, each in stored.items() if path not in paths.values() and not pause_status(path)]
-    checks, continued = MemberChecks(), {}
+    checks, continued = RunChecks(), {}
     for run in runs:
         path = paths[run.name]
         if run.config["overwrite"] or (path.exists() and path not in stored):

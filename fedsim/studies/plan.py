@@ -35,7 +35,7 @@ from fedsim.studies.splits import brought_splits
 from fedsim.studies.study import Method, Study, distinct_points, point_key, points_of
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
-from fedsim.sweeps.checks import MemberChecks
+from fedsim.sweeps.checks import RunChecks
 from fedsim.sweeps.members import data_key
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.other_seeds import without_seed
@@ -101,7 +101,7 @@ class Plan:
         """The metrics of the initial model, by :func:`data_key`."""
         self.folds: dict[str, Sequence[int | None]] = {}
         """The folds that each method runs, by its name; only None without cross-validation."""
-        self._checks = MemberChecks(runs_here)
+        self._checks = RunChecks(runs_here)
         self.warnings = list(study.warnings)
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []

@@ -141,8 +141,8 @@ class Stages:
                 continue
             groups[label] = runs
             if len(runs) < (count := len(study.seeds) * len(self.plan.folds[label])):
-                kind = "seeds" if count == len(study.seeds) else "runs"
-                self._warn(f"{label}: only {len(runs)} of {count} {kind} are complete")
+                noun = "seeds" if count == len(study.seeds) else "runs"
+                self._warn(f"{label}: only {len(runs)} of {count} {noun} are complete")
             if reasons := {str(run.summary.get("stopped")) for run in runs} - set(LIMITS):
                 self._warn(f"{label}: runs ended before their budget, stopped by {', '.join(sorted(reasons))}")
         return groups

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
 from fedsim.configuration.compose import Composer
-from fedsim.configuration.kinds import Composed
+from fedsim.configuration.deriving import Composed
 from fedsim.configuration.resolving import resolved
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError

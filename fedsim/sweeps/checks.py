@@ -1,4 +1,4 @@
-"""Makes the checks of single runs for all members of a sweep or a study, before the first one starts."""
+"""Checks each run of a sweep or a study as a single run would be checked, before the first one starts."""
 
 from __future__ import annotations
 
@@ -25,25 +25,26 @@ from fedsim.sweeps.outdated import Redo, is_written, readable_runs, runs_once_at
 from fedsim.sweeps.stops import OtherProcessorError, Stop
 
 
-class MemberChecks(Inputs):
-    """Checks members one after the other. Those that differ only in their seeds are prepared once.
+class RunChecks(Inputs):
+    """Checks runs one after the other. Those that differ only in their seeds are prepared once.
 
     Args:
-        runs_here: whether the members will run on this machine, whose memory is then checked.
+        runs_here: whether they will be executed on this machine, whose memory is then checked.
     """
 
     def __init__(self, runs_here: bool = False) -> None:
         super().__init__()
         self.runs_here = runs_here
-        self._kinds: dict[str, Allowance | None] = {}
+        self._allowances: dict[str, Allowance | None] = {}
+        """The results of :meth:`check`, by the settings without the seed."""
         self.left: dict[Path, Stop] = {}
         """The stopped runs that this machine cannot resume. Their action is ``WAIT``."""
 
     def check(self, assembly: Assembly, resumed: Path | None = None) -> Allowance | None:
-        """Prepare a member as its run will. Its parts cannot be used for a run afterwards.
+        """Prepare a run as its process will. Its parts cannot be used for training afterwards.
 
         Args:
-            assembly: the parts of the member.
+            assembly: the parts of the run.
             resumed: its folder if it is resumed, otherwise None.
 
         Returns:
@@ -52,11 +53,11 @@ class MemberChecks(Inputs):
         Raises:
             ConfigError: if a single run with these settings would be rejected.
         """
-        kind = repr([data_key(assembly), resumed is None, {**assembly.config, "seed": None}])
-        if kind in self._kinds:
-            return self._kinds[kind]
+        key = repr([data_key(assembly), resumed is None, {**assembly.config, "seed": None}])
+        if key in self._allowances:
+            return self._allowances[key]
         strategy, allowed = assembly.strategy, None
-        check_final_state(strategy, assembly.checkpoint, out=Path())  # every member gets a folder
+        check_final_state(strategy, assembly.checkpoint, out=Path())  # every run gets a folder
         if not isinstance(strategy, ServerProgram):  # it would import its app, whose modules other apps may share
             problem = copy.copy(self.problem_of(assembly))  # an attack replaces the examples
             sim = prepare(assembly.setup(problem=problem, is_loaded=True, resumed=resumed))
@@ -66,7 +67,7 @@ class MemberChecks(Inputs):
                 check_memory(sim, None if gigabytes is None else 1e9 * gigabytes)
             prepare_training(sim)
             allowed = allowance_of(sim)
-        self._kinds[kind] = allowed
+        self._allowances[key] = allowed
         return allowed
 
     def action_for(
@@ -77,10 +78,10 @@ class MemberChecks(Inputs):
         warn: Callable[[str], None],
         whole: bool = True,
     ) -> Action:
-        """Check a member of a sweep and its folder, and return what :func:`next_action` returns.
+        """Check a run of a sweep and its folder, and return what :func:`next_action` returns.
 
         Args:
-            assembly: the parts of the member.
+            assembly: the parts of the run.
             path: its folder; None if it is not known yet.
             runner: the object that will run it.
             warn: is called with each warning, of the form ``path: text``.
@@ -108,12 +109,12 @@ class MemberChecks(Inputs):
                 self.check(assembly, path if action is Action.RESUME else None)
             except (ConfigError, MemoryError):
                 raise
-            except Exception:  # an error in the user's code: the member fails with its traceback, and the others run
+            except Exception:  # an error in the user's code: this run fails with its traceback, and the others go on
                 return action
         return action
 
     def _after_redo(self, assembly: Assembly, path: Path, redo: Redo) -> Path | None:
-        """Note the moves for a member's folder. Return where its run is until then; None if it will have none."""
+        """Note the moves for a folder. Return where its stored run is until then; None if it will have none."""
         config, choices = assembly.config, assembly.choices
         if stored := readable_runs([path]).get(path):
             if is_written(path) or not (names := self.changed(config, choices, stored)):

@@ -1,4 +1,4 @@
-"""Divides the GPUs of this machine among the members of a sweep."""
+"""Divides the GPUs of this machine among the runs of a sweep."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import torch
 
 
 class GpuShares:
-    """Counts the members on each GPU. One with the device ``cuda`` gets the GPU that has the fewest.
+    """Counts the runs on each GPU. One with the device ``cuda`` gets the GPU that has the fewest.
 
     Args:
-        devices: the members' settings ``pool.device``.
-        processes: how many members the user has asked to run at a time; None for one on each GPU.
+        devices: the runs' settings ``pool.device``.
+        processes: how many runs the user wants at a time; None for one on each GPU.
     """
 
     def __init__(self, devices: Iterable[str], processes: int | None) -> None:
@@ -24,21 +24,21 @@ class GpuShares:
         self._gpu_of: dict[str, int] = {}
 
     def has_room(self, device: str) -> bool:
-        """Return whether a member with this device may start."""
-        return device == "cpu" or min(map(self._members_on, self._choices[device])) < self._limit
+        """Return whether a run with this device may start."""
+        return device == "cpu" or min(map(self._runs_on, self._choices[device])) < self._limit
 
-    def take(self, member: str, device: str) -> int | None:
-        """Return the number of the GPU for a member that starts; None if it uses none."""
+    def take(self, name: str, device: str) -> int | None:
+        """Return the number of the GPU for the run with this name, which starts; None if it uses none."""
         if device == "cpu":
             return None
-        self._gpu_of[member] = min(self._choices[device], key=self._members_on)
-        return self._gpu_of[member]
+        self._gpu_of[name] = min(self._choices[device], key=self._runs_on)
+        return self._gpu_of[name]
 
-    def release(self, member: str) -> None:
-        """Note that a member has ended."""
-        self._gpu_of.pop(member, None)
+    def release(self, name: str) -> None:
+        """Note that the run with this name has ended."""
+        self._gpu_of.pop(name, None)
 
-    def _members_on(self, gpu: int) -> int:
+    def _runs_on(self, gpu: int) -> int:
         return list(self._gpu_of.values()).count(gpu)
 
 
@@ -47,13 +47,13 @@ def _gpus_of(device: str) -> list[int]:
     if number is not None:
         return [number]
     count = torch.cuda.device_count()
-    # Members follow this variable even if the program has changed it after its own first use of CUDA.
+    # Runs follow this variable even if the program has changed it after its own first use of CUDA.
     if visible := os.environ.get("CUDA_VISIBLE_DEVICES"):
         count = min(count, len(visible.split(",")))
     return list(range(max(1, count)))
 
 
 def use_gpu(number: int | None) -> None:
-    """Let the device ``cuda`` of this process be a GPU. The configuration of a member does not depend on it."""
+    """Let the device ``cuda`` of this process be a GPU. The configuration of a run does not depend on it."""
     if number:
         torch.cuda.set_device(number)

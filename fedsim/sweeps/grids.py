@@ -74,12 +74,12 @@ def _of_whole_sweep(hydra: DictConfig) -> dict[str, Any]:
     return {f"hydra.{name}.{key}": each[key] for name, each in sections.items() for key in each if key != "params"}
 
 
-def members_of(config: DictConfig, overrides: Sequence[str]) -> list[list[str]]:
-    """Return the overrides of each member; arguments and errors are those of :func:`own_grids` and ``expand``."""
+def overrides_of_runs(config: DictConfig, overrides: Sequence[str]) -> list[list[str]]:
+    """Return the overrides of each run; arguments and errors are those of :func:`own_grids` and ``expand``."""
     grids = own_grids(config, overrides)
     if not any(grids.values()):
         return expand(overrides)
-    members = [member for files, grid in grids.items() for member in expand([*overrides, *files, *grid])]
-    if len(members) > MAX_MEMBERS:
+    runs = [run for files, grid in grids.items() for run in expand([*overrides, *files, *grid])]
+    if len(runs) > MAX_MEMBERS:
         raise ConfigError(f"{' '.join(swept_files(overrides))}: a sweep has at most {MAX_MEMBERS:,} runs, give fewer")
-    return members
+    return runs

@@ -18,12 +18,12 @@ __all__: list[str] = []
 
 @dataclass
 class LazyConfig:
-    """The configuration of a member, which is only built if it is read.
+    """The configuration of a run, which is only built if it is read.
 
     Attributes:
         composed: returns the configuration, with the section ``hydra``.
         folder: the folder of the sweep.
-        name: the name of the member's folder.
+        name: the name of the run's folder.
     """
 
     composed: Callable[[], DictConfig]
@@ -31,7 +31,7 @@ class LazyConfig:
     name: str
 
     def build(self) -> DictConfig:
-        """Return the configuration with the member's folder."""
+        """Return the configuration with the run's folder."""
         with open_dict(config := self.composed()):
             config.hydra.sweep.dir = _literally(self.folder)
             config.hydra.sweep.subdir = self.name

@@ -41,13 +41,13 @@ HASH_COLUMNS = ("config_sha256", "data_sha256", "code_sha256", "model_sha256", "
 LAST_COLUMNS = (*HASH_COLUMNS, "path")
 
 WRITE_SECONDS = 1.0
-"""Shortest time between two writes of the table while members run."""
+"""Shortest time between two writes of the table during a sweep."""
 
 
 class Index:
     """The table of a sweep, ``index.parquet`` and ``index.csv``: settings, status and results of its runs.
 
-    It has a row for each run in the folder of the sweep: the members, and the runs of earlier sweeps. The status of a
+    It has a row for each run in the folder of the sweep: its own, and those of earlier sweeps. The status of a
     run is ``waiting``, ``running``, ``complete``, ``failed``, or ``stopped`` if it can be resumed. The tuning of a
     study also has ``paused`` and ``pruned``. Other commands may work on the folder at the same time, so the state of
     unfinished runs is read from their files for each write.
@@ -115,15 +115,15 @@ class Index:
         import pyarrow.csv
         import pyarrow.parquet
 
-        for kind, write_table in (("parquet", pyarrow.parquet.write_table), ("csv", pyarrow.csv.write_csv)):
+        for suffix, write_table in (("parquet", pyarrow.parquet.write_table), ("csv", pyarrow.csv.write_csv)):
             content = pyarrow.BufferOutputStream()
-            write_table(self._table(_no_formula if kind == "csv" else lambda value: value), content)
+            write_table(self._table(_no_formula if suffix == "csv" else lambda value: value), content)
             try:
                 self.folder.mkdir(parents=True, exist_ok=True)
-                write(self.folder / f"index.{kind}", [content.getvalue()])
+                write(self.folder / f"index.{suffix}", [content.getvalue()])
             except OSError as error:
                 if not self._has_warned:
-                    print_warning(f"{self.folder}/index.{kind}: cannot be written: {error.strerror}")
+                    print_warning(f"{self.folder}/index.{suffix}: cannot be written: {error.strerror}")
                 self._has_warned = True
         self._last_write = time.monotonic()
 
@@ -245,9 +245,9 @@ def check_folder(folder: Path) -> None:
     if multirun.exists() or index.exists():  # the folder of an earlier sweep may have any other files
         return
     for entry in sorted(folder.iterdir()):
-        is_member = entry.is_dir() and ((entry / MARKER).exists() or not any(entry.iterdir()))
+        is_run = entry.is_dir() and ((entry / MARKER).exists() or not any(entry.iterdir()))
         is_result = entry.name == "optimization_results.yaml" and any(folder.glob(f"*/{MARKER}"))  # of a search
-        if not (entry.name[0] == "." or is_output(folder, entry.name) or is_member or is_result):
+        if not (entry.name[0] == "." or is_output(folder, entry.name) or is_run or is_result):
             raise ConfigError(f"out={folder}: exists and is not a sweep (it has {entry.name}), give another directory")
 
 

@@ -46,7 +46,7 @@ class Inputs:
         """The latest problem, by :func:`data_key` and seed. Others are not kept, because data may be large."""
 
     def problem_of(self, assembly: Assembly) -> Problem:
-        """Return a problem with the data of a member, which other members share."""
+        """Return a problem with the data of a run, which other runs share."""
         key = data_key(assembly), assembly.seed
         if key not in self._latest:
             self.forget_data()
@@ -60,7 +60,7 @@ class Inputs:
         self._latest.clear()
 
     def data_of(self, assembly: Assembly) -> dict[str, Any]:
-        """Check that the data of a member can be loaded, and return their identity."""
+        """Check that the data of a run can be loaded, and return their identity."""
         key = data_key(assembly)
         if key not in self._data:
             self._data[key] = data_identity(self.problem_of(assembly))

@@ -2,7 +2,7 @@
 
 After an upgrade of Hydra, this is the file to revise. fedsim uses no private name of OmegaConf.
 
-Besides, fedsim uses three members of the object ``GlobalHydra.instance().hydra``, whose class is private: ``multirun``,
+Besides, fedsim uses three attributes of ``GlobalHydra.instance().hydra``, whose class is private: ``multirun``,
 ``config_loader`` and ``shell_completion``. The public way to them, ``hydra.main``, reads ``sys.argv`` and exits.
 """
 

@@ -1,6 +1,6 @@
-"""Finds the modules of libraries that a member imports. A module that is missed only costs time.
+"""Finds the modules of libraries that a run imports. A module that is missed only costs time.
 
-The launcher reads them from the user's code, which it has imported. The process of a member notes the others.
+The launcher reads them from the user's code, which it has imported. The process of a run notes the others.
 A library is what is installed or belongs to Python. An editable installation is the user's code.
 """
 

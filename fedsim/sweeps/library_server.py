@@ -1,8 +1,8 @@
 """Imports the libraries of the user's code once for a command, in a second fork server.
 
 This server is forked from the first, which stays as it is for later commands. It never runs the user's modules, so each
-member gets them fresh. After each import it checks that it can still be forked. If not, a new server takes its place,
-and each member imports that package itself.
+run gets them fresh. After each import it checks that it can still be forked. If not, a new server takes its place,
+and each run imports that package itself.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from fedsim.runs.provenance.given_code import GivenCode
 from fedsim.sweeps.fork_server import SERVER_ERRORS, ForkServer
 from fedsim.sweeps.import_checks import has_loaded, import_safely
 from fedsim.sweeps.libraries import libraries_of, modules_in, package_of
-from fedsim.sweeps.member_output import send_output
 from fedsim.sweeps.processes import fork_server
+from fedsim.sweeps.run_output import send_output
 
 __all__: list[str] = []
 
@@ -42,7 +42,7 @@ def sharing_libraries() -> Iterator[None]:
 
 
 class LibraryServer:
-    """In the launcher, collects the libraries of members, and keeps a server that has imported them."""
+    """In the launcher, collects the libraries of runs, and keeps a server that has imported them."""
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
@@ -54,8 +54,8 @@ class LibraryServer:
         """Packages after whose import a server could not be forked."""
         self._searched: set[str | bytes] = set()
 
-    def add_member(self, values: Mapping[str, Any], code: GivenCode | None) -> None:
-        """Add the libraries of the code that a member's settings name, and of the classes of a notebook."""
+    def add_run(self, values: Mapping[str, Any], code: GivenCode | None) -> None:
+        """Add the libraries of the code that a run's settings name, and of the classes of a notebook."""
         modules = [dotted.rpartition(".")[0] for _, dotted in named_code(values)]
         modules = [each for each in modules if package_of(each) != "fedsim" and each not in self._searched]
         self._searched.update(modules)
@@ -83,7 +83,7 @@ class LibraryServer:
             try:
                 if self._server is None:
                     self._server = ForkServer(fork_server())
-                    self._server.call(send_output, None)  # the launcher or a member has printed the same
+                    self._server.call(send_output, None)  # the launcher or a run has printed the same
             except SERVER_ERRORS:
                 break
             if self._import_all(self._server, is_cancelled):

@@ -1,4 +1,4 @@
-"""Makes every launcher and sweeper of Hydra compose the members of a sweep as fedsim's launcher does."""
+"""Makes every launcher and sweeper of Hydra compose the runs of a sweep as fedsim's launcher does."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def _of_original(name: str) -> Any:
     return property(lambda self: getattr(self._original, name))
 
 
-class MemberLoader(ConfigLoader):
-    """The loader that Hydra's plugins get. Launchers call it for each member, possibly on another machine.
+class SweepConfigLoader(ConfigLoader):
+    """The loader that Hydra's plugins get. Launchers call it for each run, possibly on another machine.
 
     Hydra's own loader lacks the choices of the first release, and defaults that depend on other choices.
 
     Args:
         original: Hydra's loader, which has all other methods.
-        runner: the object that runs the members.
+        runner: the object that executes the runs.
     """
 
     load_configuration = _of_original("load_configuration")
@@ -51,7 +51,7 @@ class MemberLoader(ConfigLoader):
             words = fit(words, self._composer, self._runner.optional_keys.__contains__).kept
         with run_warnings() as warned:
             config = self._composer(words)
-        OmegaConf.copy_cache(master_config, config)  # so that ${now:...} is the same for all members
+        OmegaConf.copy_cache(master_config, config)  # so that ${now:...} is the same for all runs
         key = member_key(resolved(config), choice_names(config.hydra))
         self._runner.early_warnings[key] = list(warned)
         if name := self._runner.names.get(key):

@@ -1,11 +1,10 @@
-"""Runs the members of a sweep.
+"""Executes one run of a sweep, whose files are in a subfolder of the sweep's folder.
 
-A *member* is one run of a sweep. Its files are in a subfolder of the sweep's folder. Before the sweep starts,
-:mod:`fedsim.sweeps.checks` checks the parts of the member, an :class:`~fedsim.configuration.assemble.Assembly`.
-:class:`MemberRunner` runs the member.
+Before the sweep starts, :mod:`fedsim.sweeps.checks` checks the parts of the run, an
+:class:`~fedsim.configuration.assemble.Assembly`. :class:`MemberRunner` then executes it.
 
-A sweep that was stopped can be started again, and several processes can run members of one sweep at the same time.
-Therefore a member's folder may contain a run already. :func:`next_action` returns what to do then, an :class:`Action`.
+A sweep that was stopped can be started again, and several processes can work on one sweep at the same time. Therefore
+the folder of a planned run may contain a stored one. :func:`next_action` returns what to do then, an :class:`Action`.
 """
 
 from __future__ import annotations
@@ -67,19 +66,19 @@ GRID_SWEEPERS = ("fedsim", "basic")
 """The sweepers that run all combinations of the given values. All others search for the best values."""
 
 DATA_KEYS = ("problem", "data", "partition", "model", "clients", "initial")
-"""The settings on which the data of a member depend, apart from its seed."""
+"""The settings on which the data of a run depend, apart from its seed."""
 
 
 def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> Assembly:
-    """Check that the parts of a member can be built and its data can be loaded, and return the parts.
+    """Check that the parts of a run can be built and its data can be loaded, and return the parts.
 
     Args:
-        config: the configuration of the member, including the section ``hydra``.
+        config: the configuration of the run, including the section ``hydra``.
         data_cache: results of :func:`data_identity` by :func:`data_key`. Data that are in this
-            cache are not loaded again. This function adds the member's data.
+            cache are not loaded again. This function adds the run's data.
 
     Raises:
-        ConfigError: if the member cannot run.
+        ConfigError: if the run is rejected.
     """
     assembly = Assembly({**resolved(config), "out": None}, choice_names(config.hydra))
     key = data_key(assembly)
@@ -90,7 +89,7 @@ def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> A
 
 
 def data_key(assembly: Assembly) -> str:
-    """Return the key of a member's data in a cache: the settings on which the data depend, and their reading.
+    """Return the key of a run's data in a cache: the settings on which the data depend, and their reading.
 
     The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
     """
@@ -102,7 +101,7 @@ def data_key(assembly: Assembly) -> str:
 
 
 class Action(Enum):
-    """The next action for a member, which depends on the files in its folder."""
+    """The next action for a planned run, which depends on the files in its folder."""
 
     START = auto()
     """The folder is empty or does not exist: start the run."""
@@ -114,7 +113,7 @@ class Action(Enum):
     SKIP = auto()
     """The run is complete: leave it as it is."""
     WAIT = auto()
-    """Another process is running this member: check again later."""
+    """Another process is executing this run: check again later."""
 
 
 def next_action(
@@ -125,14 +124,13 @@ def next_action(
     warn: Callable[[str], None] = lambda _: None,
     offers_redo: bool = False,
 ) -> Action:
-    """Return the next action for a member.
+    """Return the next action for a planned run.
 
     Args:
-        assembly: the parts of the member.
-        path: folder of the member, which need not exist.
+        assembly: the parts of the run.
+        path: folder of the run, which need not exist.
         allow_changes: resume a stopped run although code or versions of libraries have changed.
-        data: the identity of the member's data, which is compared with that of the run in the folder;
-            None for no comparison.
+        data: the identity of the run's data, which is compared with that of the stored run; None for no comparison.
         warn: a function that is called with a line of text if a complete run has used other code or versions, or if a
             stopped run cannot be resumed and starts again.
         offers_redo: whether messages may advise the flag ``--redo``.
@@ -146,7 +144,7 @@ def next_action(
         try:
             return _action_for(assembly, path, allow_changes, data, warn, offers_redo)
         except ConfigError:
-            if _progress_in(path) == before:  # otherwise another process has started or ended the member meanwhile
+            if _progress_in(path) == before:  # otherwise another process has started or ended the run meanwhile
                 raise
 
 
@@ -187,7 +185,7 @@ def _action_for(
             f"out={path}: has a run with other settings ({settings[0]}); give another directory or overwrite=true, or "
             "the stored value to keep the run, or both values to add runs"
         )
-    # Members with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
+    # Runs with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
     if data is not None and loads_other_data(old_manifest, data):
         file = f", or restore {identity['data_path']}" if identity["data_path"] else ""
         redo = "; --redo repeats only such runs" if offers_redo else ""
@@ -202,7 +200,7 @@ def _action_for(
         if changed:
             warn(f"{path}: is complete, but was made {how} ({changed}){redo}")
         return Action.SKIP
-    if changed and pause_status(path):  # a pause must change no result, also on another kind of machine
+    if changed and pause_status(path):  # a pause must change no result, also on another machine
         return Action.REPLACE
     if changed and not allow_changes:
         if has_moved:
@@ -240,33 +238,33 @@ def identity_beside(stored: Run, assembly: Assembly) -> dict[str, Any]:
 
 
 def initial_entry(assembly: Assembly) -> dict[str, str]:
-    """Return the entry of a member's identity for the setting ``initial``; nothing without this setting."""
+    """Return the entry of a run's identity for the setting ``initial``; nothing without this setting."""
     if assembly.initial is None:
         return {}
-    other = Assembly(assembly.config, assembly.choices)  # the member's own problem is prepared when it runs
+    other = Assembly(assembly.config, assembly.choices)  # the run's own problem is prepared when it runs
     if isinstance(assembly.problem, LabelledProblem) and isinstance(other.problem, LabelledProblem):
         other.problem.given_encoding = assembly.problem.given_encoding
     other.prepare()
     return initial_identity(other.problem, starting_model(other.initial, other.problem))
 
 
-def member_folder(path: Path, hydra: Any, overwrite: bool) -> Path:
-    """Return the folder of a member, given the one that Hydra has named, and the section ``hydra`` of its settings."""
+def run_folder(path: Path, hydra: Any, overwrite: bool) -> Path:
+    """Return the folder of a run, given the one that Hydra has named, and the section ``hydra`` of its settings."""
     if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not overwrite:
         return path.with_name(prefixed(method_prefix(path.parent, path.name, choice_names(hydra)), path.name))
     return path
 
 
 WAIT_SECONDS = 1.0
-"""Time between two checks of whether another process still runs a member."""
+"""Time between two checks of whether another process still executes a run."""
 
 
 class Outcome(NamedTuple):
-    """The end of a member.
+    """The end of a run.
 
     Attributes:
-        overrides: the settings that the sweeper has chosen for the member.
-        status: ``complete``, ``failed``, or ``skipped`` if the member was complete before the sweep started.
+        overrides: the settings that the sweeper has chosen for the run.
+        status: ``complete``, ``failed``, or ``skipped`` if the run was complete before the sweep started.
         score: the value of a search's objective; None in other sweeps.
     """
 
@@ -277,25 +275,25 @@ class Outcome(NamedTuple):
 
 @dataclass
 class MemberRunner:
-    """Runs a member with each call. Hydra's launchers call this object in the process of the member.
+    """Executes a run with each call. Hydra's launchers call this object in the process of the run.
 
     Attributes:
         allow_changes: resume a stopped run although code or versions of libraries have changed.
-        wait: whether to wait if another process runs the member; False to raise an :class:`InUseError`.
-        outcomes: the outcomes of members, by name. Only :class:`~fedsim.sweeps.launcher.ProcessLauncher` writes them.
-        optional_keys: keys that are left out for members that have no use for them.
-        names: the folders of stored members, for launchers other than fedsim's.
-        readings: chooses how each member reads its data.
-        verbose: print a line for each member that ends.
-        code: the classes of a notebook that members use.
+        wait: whether to wait if another process executes the run; False to raise an :class:`InUseError`.
+        outcomes: the outcomes of runs, by name. Only :class:`~fedsim.sweeps.launcher.ProcessLauncher` writes them.
+        optional_keys: keys that are left out for runs that have no use for them.
+        names: the folders of stored runs, for launchers other than fedsim's.
+        readings: chooses how each run reads its data.
+        verbose: print a line for each run that ends.
+        code: the classes of a notebook that runs use.
         settings: those of torch and NumPy in the process that has started the sweep.
         values: those in the user's modules in that process.
         snapshot: the user's files as the command has read them.
         redo: collects the runs to make again, because the user's files have changed; None without ``--redo``.
         final_runs: while a study tunes, the number of runs that follow, for the estimate of its time.
         shown: the warnings that the command has printed.
-        early_warnings: those from the composition of each member's settings, for its ``run.log``.
-        pause: where a study halts the members; None to run them to their end.
+        early_warnings: those from the composition of each run's settings, for its ``run.log``.
+        pause: where a study halts the runs; None to let them finish.
         offers_redo: whether the command has the flag ``--redo``. A study does not.
     """
 
@@ -318,17 +316,17 @@ class MemberRunner:
     offers_redo: bool = True
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
-        """Call :meth:`run` for the member of the present job of Hydra.
+        """Call :meth:`run` for the present job of Hydra.
 
         Args:
-            config: the configuration of the member, including the section ``hydra``.
+            config: the configuration of the run, including the section ``hydra``.
             observer: called after each instant of virtual time.
 
         Returns:
             The value of a search's objective; None in other sweeps.
         """
         hydra = HydraConfig.get()
-        path = member_folder(Path(hydra.sweep.dir, hydra.sweep.subdir), hydra, config.overwrite)
+        path = run_folder(Path(hydra.sweep.dir, hydra.sweep.subdir), hydra, config.overwrite)
         is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
         return self.run(resolved(config), choice_names(hydra), path, observer, is_search)
 
@@ -337,7 +335,7 @@ class MemberRunner:
         self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path, observer: Observer | None = None,
         is_search: bool = False,
     ) -> float | None:  # fmt: skip
-        """Execute the actions that :func:`next_action` returns, until the member in ``path`` is complete or paused."""
+        """Execute the actions that :func:`next_action` returns, until the run in ``path`` is complete or paused."""
         adopt_settings(self.settings)
         adopt_snapshot(self.snapshot)
         receive(self.code)
@@ -367,7 +365,7 @@ class MemberRunner:
             except PausedError:
                 return None
             except ConfigError:
-                # Another process may have started the member after `next_action` had read its folder. Then the next
+                # Another process may have started the run after `next_action` had read its folder. Then the next
                 # action is a different one now, and the loop continues with this action. Otherwise the error is real.
                 assembly.overwrite = False  # with True, `next_action` would return REPLACE for any run in the folder
                 if values["overwrite"] or next_action(assembly, path, self.allow_changes) is action:

@@ -1,4 +1,4 @@
-"""The names of the folders of a sweep's members."""
+"""The names of the folders of a sweep's runs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedsim.configuration.choices import GROUPS
+from fedsim.configuration.deriving import Composed
 from fedsim.configuration.hydra_versions import register_resolver
-from fedsim.configuration.kinds import Composed
 from fedsim.configuration.resolving import as_current_job
 from fedsim.core import __version__
 from fedsim.core.errors import FedsimError
@@ -27,7 +27,7 @@ from fedsim.runs.provenance.identity import (
 from fedsim.runs.storage.recompute import home
 
 LONGEST_NAME = 150
-"""The longest name of a member's folder (characters)."""
+"""The longest name of a run's folder (characters)."""
 
 LONGEST_BYTES = 240
 """The same in UTF-8. File systems allow 255 bytes."""
@@ -43,9 +43,9 @@ METHOD_GROUPS = (
 
 
 def member_name(*keys: str, _root_: DictConfig) -> str:
-    """Return a name for a member's folder, such as ``fedbuff_mode-fast_seed1``.
+    """Return a name for a run's folder, such as ``fedbuff_mode-fast_seed1``.
 
-    The name contains the member's values of ``keys``. Choices such as ``strategy=fedbuff`` appear without their key,
+    The name contains the run's values of ``keys``. Choices such as ``strategy=fedbuff`` appear without their key,
     and a hyphen separates a key from a word. Yaml files call this function as ``${member_name:strategy,seed}``.
     """
     overrides: Any = OmegaConf.to_container(_root_.hydra.overrides.task)
@@ -71,7 +71,7 @@ def _cut(name: str) -> str:
 
 
 def method_prefix(folder: Path, name: str, choices: Mapping[str, str]) -> str:
-    """Return what a member's name needs at its beginning if a run of another method has this name, as ``fedbuff_``.
+    """Return what a run's name needs at its beginning if a run of another method has this name, as ``fedbuff_``.
 
     The result only depends on runs that exist, so a sweep that is started again gets the same names.
     """
@@ -91,28 +91,28 @@ def method_prefix(folder: Path, name: str, choices: Mapping[str, str]) -> str:
 
 
 def prefixed(prefix: str, name: str) -> str:
-    """Return the name of a member with a prefix; long names lose their beginning, because they differ at their ends."""
+    """Return the name of a run with a prefix; long names lose their beginning, because they differ at their ends."""
     room = LONGEST_BYTES - len(prefix.encode())
     return prefix + name.encode()[-room:].decode(errors="ignore") if prefix else name
 
 
 def subdir(config: DictConfig) -> str:
-    """Return the setting ``hydra.sweep.subdir`` of a member, which may refer to its own ``${hydra:...}``."""
+    """Return the setting ``hydra.sweep.subdir`` of a run, which may refer to its own ``${hydra:...}``."""
     with as_current_job(config) if "${hydra" in str(config.hydra.sweep) else contextlib.nullcontext():
         return str(config.hydra.sweep.subdir)
 
 
-def folder_name(member: Composed, number: int) -> str:
-    """Return :func:`subdir` for a member and its number. The usual names need no configuration, which takes 20 ms."""
-    if "${" not in member.subdir:
-        return member.subdir
-    if keys := re.fullmatch(re.escape(DEFAULT_NAME) + r"([\w.,]*)\}", member.subdir):
-        return _name_of(keys[1].split(","), member.overrides) or str(number)
-    return subdir(member.config())
+def folder_name(run: Composed, number: int) -> str:
+    """Return :func:`subdir` for a run and its number. The usual names need no configuration, which takes 20 ms."""
+    if "${" not in run.subdir:
+        return run.subdir
+    if keys := re.fullmatch(re.escape(DEFAULT_NAME) + r"([\w.,]*)\}", run.subdir):
+        return _name_of(keys[1].split(","), run.overrides) or str(number)
+    return subdir(run.config())
 
 
 def has_default_name(hydra: Any) -> bool:
-    """Return whether fedsim names the folder of a member, given the section ``hydra`` of its configuration."""
+    """Return whether fedsim names the folder of a run, given the section ``hydra`` of its configuration."""
     unresolved: Any = OmegaConf.to_container(hydra.sweep)
     return str(unresolved["subdir"]).startswith(DEFAULT_NAME)
 
@@ -121,17 +121,17 @@ register_resolver("member_name", member_name)
 
 
 MemberKey = tuple[str, str | None, str | None]
-"""Identifies a member by the hash of its settings, the path of its data, and the name of its strategy.
+"""Identifies a run by the hash of its settings, the path of its data, and the name of its strategy.
 
 The path is not part of the hash. The name is necessary, because a preset and another strategy can have equal settings.
 """
 
 
 def member_key(config: Mapping[str, Any], choices: Mapping[str, str]) -> MemberKey:
-    """Return the key of a member.
+    """Return the key of a run.
 
     Args:
-        config: settings of the member as plain values.
+        config: settings of the run as plain values.
         choices: the name of the choice in each group, such as ``{"strategy": "fedavg"}``.
     """
     return config_sha256(config), data_path(config), choices.get("strategy")
@@ -140,11 +140,11 @@ def member_key(config: Mapping[str, Any], choices: Mapping[str, str]) -> MemberK
 def existing_names(folder: Path, configs: Iterable[Mapping[str, Any]] = ()) -> dict[MemberKey, str]:
     """Return the names of the runs in the folder of a sweep.
 
-    A member keeps its name if the sweep is started again with other varying keys, which would lead to another name.
+    A run keeps its name if the sweep is started again with other varying keys, which would lead to another name.
 
     Args:
         folder: folder of the sweep.
-        configs: settings of the members. Runs that are older than some of these settings are found, too.
+        configs: settings of the planned runs. Stored runs that are older than some of these settings are found, too.
     """
     names: dict[MemberKey, str] = {}
     markers = sorted(folder.glob(f"*/{MARKER}"))

@@ -25,7 +25,7 @@ from fedsim.runs import print_warning
 from fedsim.runs.foreign_handlers import ForeignHandlers
 from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.launcher import ProcessLauncher
-from fedsim.sweeps.members import MemberRunner, Outcome, member_folder
+from fedsim.sweeps.members import MemberRunner, Outcome, run_folder
 from fedsim.sweeps.naming import subdir
 from fedsim.sweeps.stops import Stop, StoppedError
 
@@ -68,7 +68,7 @@ class _Task:
 
 
 class OtherLauncher(Launcher):
-    """Wraps a launcher. It shows the errors of jobs, and returns a failed member as a trial with the score infinity.
+    """Wraps a launcher. It shows the errors of jobs, and returns a failed run as a trial with the score infinity.
 
     Attributes:
         raises: whether to raise the exception of a job that runs in this process, for a debugger.
@@ -88,7 +88,7 @@ class OtherLauncher(Launcher):
 
     @override
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
-        """Run the members. Raises a :class:`StoppedError` at the end if some were stopped."""
+        """Execute the runs. Raises a :class:`StoppedError` at the end if some were stopped."""
         results, stops = [], {}
         for number, result in enumerate(self._results(job_overrides, initial_job_idx), initial_job_idx):
             overrides = job_overrides[number - initial_job_idx]
@@ -120,7 +120,7 @@ class OtherLauncher(Launcher):
             return self._launcher.launch(job_overrides, initial_job_idx=first_number)
 
     def _folder_and_pool(self, result: JobReturn, overrides: Sequence[str], number: int) -> tuple[Path, str]:
-        """Return the folder of a member and its choice of the pool. Only a lost job has not returned its settings."""
+        """Return the folder of a run and its choice of the pool. Only a lost job has not returned its settings."""
         if result.cfg is not None and result.hydra_cfg is not None:
             config, hydra = result.cfg, result.hydra_cfg.hydra
             name = os.path.relpath(hydra.runtime.output_dir, self._folder)
@@ -129,7 +129,7 @@ class OtherLauncher(Launcher):
             with open_dict(hydra := config.hydra):
                 hydra.job.num, hydra.job.id = number, str(number)
             name = subdir(config)
-        return member_folder(self._folder / name, hydra, config.overwrite), hydra.runtime.choices["pool"]
+        return run_folder(self._folder / name, hydra, config.overwrite), hydra.runtime.choices["pool"]
 
 
 def _returned(status: JobStatus, value: Any) -> JobReturn:

@@ -1,4 +1,4 @@
-"""Spares the checks of a member that differs from a checked one only in its seed."""
+"""Spares the checks of a run that differs from a checked one only in its seed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__: list[str] = []
 
 
 def without_seed(values: Mapping[str, Any], choices: Mapping[str, str]) -> str:
-    """Return a key that is equal for members that differ only in their seeds."""
+    """Return a key that is equal for runs that differ only in their seeds."""
     return repr([{**values, "seed": None}, choices])
 
 
@@ -35,14 +35,14 @@ class OtherSeeds:
         """The manifest of a complete run with the present code and data, by the same key."""
 
     def add(self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path, action: Action) -> None:
-        """Record that the member in ``path`` was checked without a warning."""
+        """Record that the run in ``path`` was checked without a warning."""
         if action in (Action.START, Action.REPLACE):
             self._can_start.add(without_seed(values, choices))
         elif action is Action.SKIP:
             self._complete[without_seed(values, choices)] = load(path).manifest
 
     def action_for(self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path) -> Action | None:
-        """Return the action for the member in ``path``; None if it needs checks of its own.
+        """Return the action for the run in ``path``; None if it needs checks of its own.
 
         Raises:
             ConfigError: if its seed is wrong.

@@ -82,15 +82,15 @@ def describe(outdated: Mapping[Path, Sequence[str]]) -> str:
 
 def announce(home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, repeated: int) -> None:
     """Print one line about the runs that were set aside and brought back, and how many may be made again."""
-    parts = []
+    clauses = []
     if outdated:
-        parts.append(f"{describe(outdated)}; moved to {home / OUTDATED}")
+        clauses.append(f"{describe(outdated)}; moved to {home / OUTDATED}")
     if returned:
-        parts.append(f"{_runs(returned)} of the present files came back from {OUTDATED}")
+        clauses.append(f"{_runs(returned)} of the present files came back from {OUTDATED}")
     if repeated:
-        parts.append(f"up to {_runs(repeated)} will be repeated with the present files")
-    if parts:
-        print_warning("; ".join(parts))
+        clauses.append(f"up to {_runs(repeated)} will be repeated with the present files")
+    if clauses:
+        print_warning("; ".join(clauses))
 
 
 def _runs(number: int) -> str:
@@ -98,7 +98,7 @@ def _runs(number: int) -> str:
 
 
 class Redo:
-    """The moves that ``--redo`` makes in a sweep, after all members have been checked.
+    """The moves that ``--redo`` makes in a sweep, after all runs have been checked.
 
     Attributes:
         outdated: the changed files of the runs to set aside, by folder.

@@ -1,6 +1,6 @@
-"""Starts the processes of a sweep's members: by a fork server on Linux, and as new Pythons on macOS.
+"""Starts the processes of a sweep's runs: by a fork server on Linux, and as new Pythons on macOS.
 
-Terminals and schedulers send signals to all processes. So each process starts with blocked signals, and a member
+Terminals and schedulers send signals to all processes. So each process starts with blocked signals, and a run
 unblocks them when it has set its handlers.
 """
 
@@ -34,24 +34,24 @@ PRELOADED = [
     "fedsim.data.tables.parts",
     "fedsim.data.checks",
 ]
-"""Modules that every member needs. They are imported once for all, because this takes longer than many runs."""
+"""Modules that every run needs. They are imported once for all, because this takes longer than many short runs."""
 
 ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}
-"""The signals after which a sweep saves its members and exits."""
+"""The signals after which a sweep saves its runs and exits."""
 
 READ_AT_START = (
     "PYTHONHASHSEED", "PYTHONWARNINGS", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_", "LD_PRELOAD", "OMP_", "GOMP_", "MKL_",
     "OPENBLAS_", "NPY_", "TORCH_", "PYTORCH_", "ATEN_", "ARROW_",
 )  # fmt: skip
 """How the environment variables begin that Python and the preloaded libraries read only once. After a change, the fork
-server is started again, which takes seconds. CUDA reads its own when a member first uses it."""
+server is started again, which takes seconds. CUDA reads its own when a run first uses it."""
 
 _servers: dict[int, ForkServer] = {}
 """The fork server by the id of the process that has started it. A fork of the user's program needs its own."""
 
 
 def can_fork() -> bool:
-    """Return whether members may be forked.
+    """Return whether runs may be forked.
 
     macOS aborts a forked process that loads one of the system's frameworks, as psutil does, if its parent had threads.
     Preloading is no remedy, because a user's model may load any library.
@@ -79,7 +79,7 @@ def _stop_fork_server() -> None:
 
 
 def start_fork_server() -> None:
-    """Start the fork server early, if members may be forked. It imports torch while this process checks them."""
+    """Start the fork server early, if runs may be forked. It imports torch while this process checks them."""
     if can_fork():
         with contextlib.suppress(OSError):
             fork_server()
@@ -97,7 +97,7 @@ def start_process(main: Callable[..., None], ends: Sequence[Connection], server:
 
 
 def process_context() -> SpawnContext:
-    """Return the context of ``multiprocessing`` that starts the process of a member as a new Python."""
+    """Return the context of ``multiprocessing`` that starts the process of a run as a new Python."""
     with _safe_path():  # all processes need this helper, whose start would unblock the signals
         resource_tracker.ensure_running()
     return get_context("spawn")
@@ -107,7 +107,7 @@ def process_context() -> SpawnContext:
 class _ReadAtOnce:
     """A function whose pickle a new process reads to the end before it imports what the function needs.
 
-    Otherwise the launcher would wait at a full pipe for the imports of one member after the other.
+    Otherwise the launcher would wait at a full pipe for the imports of one run after the other.
     """
 
     function: Callable[..., None]

@@ -1,4 +1,4 @@
-"""The command that repeats a failed member of a sweep alone, in a process in which a debugger works."""
+"""The command that repeats a failed run of a sweep alone, in a process in which a debugger works."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _OF_WORKERS = re.compile(r"\+*pool(=|\.(?!(device|kernel)=))")
 
 
 def print_repetition(name: str, overrides: Sequence[str], pool: str) -> None:
-    """Print how to repeat a member in a new folder, given its settings and the choice of its pool."""
+    """Print how to repeat a run in a new folder, given its settings and the choice of its pool."""
     words = [_QUOTED_CHOICE.sub(r"\1=\2", each) for each in overrides if not _OF_THE_SWEEP.match(each)]
     if pool == "ray":
         words = [*(each for each in words if not _OF_WORKERS.match(each)), "pool=inline"]

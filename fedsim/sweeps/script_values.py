@@ -1,6 +1,6 @@
-"""Finds values that a script has assigned in one of the user's modules, which the members of its sweep import anew.
+"""Finds values that a script has assigned in one of the user's modules, which the runs of its sweep import anew.
 
-They are not sent, because a member's identity has the hashes of files: a stored run would count for any value.
+They are not sent, because a run's identity has the hashes of files: a stored run would count for any value.
 """
 
 from __future__ import annotations

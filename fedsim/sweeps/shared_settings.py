@@ -1,6 +1,6 @@
-"""Settings that only some members of a sweep use, such as ``strategy.buffer_size`` with ``strategy=fedavg,fedbuff``.
+"""Settings that only some runs of a sweep use, such as ``strategy.buffer_size`` with ``strategy=fedavg,fedbuff``.
 
-The other members leave them out. So their configurations, and their labels in reports, are those of a run without them.
+The other runs leave them out. So their configurations, and their labels in reports, are those of a run without them.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class Fitted(NamedTuple):
 
     kept: list[str]
     dropped: dict[str, ConfigError]
-    """The overrides that the member has no use for, each with the error of a single run that has it."""
+    """The overrides that the run has no use for, each with the error that it would cause outside a sweep."""
     settings: Any
-    """Configuration and name of the strategy; None if the member cannot run for another reason."""
+    """Configuration and name of the strategy; None if the run is rejected for another reason."""
 
 
 def key_of(override: str) -> str:
@@ -47,19 +47,19 @@ def key_of(override: str) -> str:
 def without_unused(
     members: Sequence[Member], may_drop: MayDrop | None = None, composer: Compose | None = None
 ) -> list[list[str]]:
-    """Return the members in the same order, each without the overrides that it has no use for, and name these.
+    """Return the runs in the same order, each without the overrides that it has no use for, and name these.
 
-    Members that differed only in such overrides become equal. Other errors are left to the checks of the sweep.
+    Runs that differed only in such overrides become equal. Other errors are left to the checks of the sweep.
 
     Args:
-        members: the overrides of each member.
+        members: the overrides of each run.
         may_drop: the keys that may be left out; default: all.
         composer: a composer whose cache is shared with other steps.
 
     Raises:
-        ConfigError: if no member uses an override.
+        ConfigError: if no run uses an override.
     """
-    variants = [tuple(each for each in member if _can_matter(each)) for member in members]
+    variants = [tuple(each for each in run if _can_matter(each)) for run in members]
     distinct, composer = list(dict.fromkeys(variants)), composer or Composer()
     if len(distinct) < 2:
         return [list(each) for each in members]
@@ -81,11 +81,11 @@ def without_unused(
         equal = [other.kept for other in shortened if other.settings == each.settings and {*other.kept} <= {*variant}]
         kept[variant] = min([each.kept, *equal], key=len)
     pairs = zip(members, variants, strict=True)
-    return [[each for each in member if each in kept[variant] or each not in variant] for member, variant in pairs]
+    return [[each for each in run if each in kept[variant] or each not in variant] for run, variant in pairs]
 
 
 def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:
-    """Return the keys that only some members use, given one for each combination of choices; for other sweepers."""
+    """Return the keys that only some runs use, given one for each combination of choices; for other sweepers."""
     fitted = [fit(each, composer) for each in probes]
     used = {override for each in fitted for override in each.kept}
     keys = {key_of(override) for each in fitted for override in each.dropped if override in used}
@@ -95,7 +95,7 @@ def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:
 
 
 def fit(member: Member, composer: Compose, may_drop: MayDrop | None = None) -> Fitted:
-    """Leave out overrides of one member until its parts can be built; arguments as in :func:`without_unused`."""
+    """Leave out overrides of one run until its parts can be built; arguments as in :func:`without_unused`."""
     kept = list(member)
     dropped: dict[str, ConfigError] = {}
     while True:
@@ -118,7 +118,7 @@ def fit(member: Member, composer: Compose, may_drop: MayDrop | None = None) -> F
 
 @contextlib.contextmanager
 def naming_the_method(member: Member, members: Sequence[Member]) -> Iterator[None]:
-    """Context that adds to a :class:`ConfigError` the choices by which a member differs from the others."""
+    """Context that adds to a :class:`ConfigError` the choices by which a run differs from the others."""
     try:
         yield
     except ConfigError as error:
@@ -128,20 +128,20 @@ def naming_the_method(member: Member, members: Sequence[Member]) -> Iterator[Non
         raise ConfigError(f"{error} (in the run with {who})") from error.__cause__
 
 
-def _choices(member: Member, members: Sequence[Member], about: str = "") -> str:
-    """Return the choices of a member that not all members have, such as ``strategy=fedau``, except ``about``."""
-    choices = [each for each in member if key_of(each) in GROUPS and each != about]
-    return " ".join(each for each in choices if not all(each in other for other in members))
+def _choices(run: Member, runs: Sequence[Member], about: str = "") -> str:
+    """Return the choices of a run that not all runs have, such as ``strategy=fedau``, except ``about``."""
+    choices = [each for each in run if key_of(each) in GROUPS and each != about]
+    return " ".join(each for each in choices if not all(each in other for other in runs))
 
 
 def _can_matter(override: str) -> bool:
-    """Return whether an override may decide which settings a member uses."""
+    """Return whether an override may decide which settings a run uses."""
     key = key_of(override)
     return key == "hydra.searchpath" or not (key == "seed" or key.startswith(("hydra.", "hydra/")))
 
 
 def _is_named(override: str, error: ConfigError) -> bool:
-    """Return whether an error says that a member has no use for an override."""
+    """Return whether an error says that a run has no use for an override."""
     key = key_of(override)
     if isinstance(error, UnusedSettingError):
         return f"{key}.".startswith(f"{error.key}.")

@@ -1,4 +1,4 @@
-"""The sweeper that creates a member for each combination of the given values."""
+"""The sweeper that creates a run for each combination of the given values."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from typing_extensions import override
 
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.hydra_versions import register_plugin
-from fedsim.sweeps.grids import grid_words, members_of
+from fedsim.sweeps.grids import grid_words, overrides_of_runs
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.other_launchers import OtherLauncher
 from fedsim.sweeps.shared_settings import without_unused
 
 
 class GridSweeper(Sweeper):
-    """Creates a member for each combination of the given values.
+    """Creates a run for each combination of the given values.
 
     Hydra's ``basic`` sweeper does the same, but composes each configuration from the beginning, which takes 0.3 s.
 
@@ -40,15 +40,15 @@ class GridSweeper(Sweeper):
 
     @override
     def sweep(self, arguments: list[str]) -> None:
-        members = members_of(self.sweep_config, [*grid_words(self.params), *arguments])
+        runs = overrides_of_runs(self.sweep_config, [*grid_words(self.params), *arguments])
         # Shared with the launcher, so that nothing is composed twice.
         composer = getattr(self.launcher, "composer", None) or Composer(self.hydra_overrides)
-        members = without_unused(members, composer=composer)
-        distinct = [list(each) for each in dict.fromkeys(map(tuple, members))]
+        runs = without_unused(runs, composer=composer)
+        distinct = [list(each) for each in dict.fromkeys(map(tuple, runs))]
         if isinstance(self.launcher, OtherLauncher):
-            self.launcher.raises = len(distinct) == 1  # as in the call that repeats a failed member alone
+            self.launcher.raises = len(distinct) == 1  # as in the call that repeats a failed run alone
         for result in self.launcher.launch(distinct, initial_job_idx=0):
-            _ = result.return_value  # raises the exception of a member that has failed
+            _ = result.return_value  # raises the exception of a run that has failed
 
 
 for plugin in (GridSweeper, ProcessLauncher):

@@ -1,4 +1,4 @@
-"""Checks the members of a sweep before the first one runs."""
+"""Checks the runs of a sweep before the first one starts."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.checks import check_int
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.sweeps.checks import MemberChecks, print_alike_once
-from fedsim.sweeps.grids import members_of
+from fedsim.sweeps.checks import RunChecks, print_alike_once
+from fedsim.sweeps.grids import overrides_of_runs
 from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Objective
 from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed, subdir
 from fedsim.sweeps.shared_settings import fit, naming_the_method, optional_keys, without_unused
 
 ONE_VALUE = ("seed", "out", "overwrite", "target")
-"""Settings that must be equal for all members of a search, because the search compares their results."""
+"""Settings that must be equal for all runs of a search, because the search compares their results."""
 
 
 def values_by_key(parsed: Iterable[Override]) -> dict[str, Sequence[str]]:
@@ -41,9 +41,9 @@ def check_members(
     folder: Path | None = None,
     runner: MemberRunner | None = None,
 ) -> tuple[Objective | None, set[str]]:
-    """Check the members of a sweep before the first one starts.
+    """Check the runs of a sweep before the first one starts.
 
-    The members of a search are unknown at this time. Instead, this function checks some members that together have all
+    The runs of a search are unknown at this time. Instead, this function checks some runs that together have all
     values that the search can choose.
 
     Args:
@@ -51,45 +51,45 @@ def check_members(
         overrides: all overrides of the sweep.
         varied: the values of each key that has several. For an interval, these are both ends.
         folder: the folder of the sweep; None for a new one.
-        runner: the object that will run the members. It gets the names and the reading of the stored runs.
+        runner: the object that will execute the runs. It gets the names and the reading of the stored runs.
 
     Returns:
         The objective of a search, else None; and the keys that the launcher must leave out where they have no effect.
 
     Raises:
-        ConfigError: if a member cannot run.
+        ConfigError: if a run is rejected.
     """
     sweeper, launcher = plugin_choice(config, "sweeper"), plugin_choice(config, "launcher")
     if sweeper == launcher == "fedsim":
-        return None, set()  # fedsim's launcher checks all members before it writes anything
+        return None, set()  # fedsim's launcher checks all runs before it writes anything
     is_search = sweeper not in GRID_SWEEPERS
     if is_search:
         _check_search(varied, config.hydra.sweeper)
     hydra_overrides = [each for each in overrides if each.startswith("hydra")]
     settings = [each for each in overrides if not each.startswith("hydra")]
-    members = probes(settings) if is_search else members_of(config, settings)
+    runs = probes(settings) if is_search else overrides_of_runs(config, settings)
     compose = Composer(hydra_overrides)
-    optional = optional_keys(members, compose) if sweeper != "fedsim" else set()
+    optional = optional_keys(runs, compose) if sweeper != "fedsim" else set()
     if optional:
-        members = [fit(each, compose, optional.__contains__).kept for each in members]
+        runs = [fit(each, compose, optional.__contains__).kept for each in runs]
     elif sweeper == "fedsim":
-        members = without_unused(members, composer=compose)
+        runs = without_unused(runs, composer=compose)
     composed = []
-    for number, member in enumerate(members):
-        with naming_the_method(member, members), open_dict(each := compose(member)):
+    for number, run in enumerate(runs):
+        with naming_the_method(run, runs), open_dict(each := compose(run)):
             each.hydra.job.num, each.hydra.job.id = number, str(number)
             composed.append((each, resolved(each), choice_names(each.hydra)))
-    runner, checks = runner or MemberRunner(), MemberChecks()
+    runner, checks = runner or MemberRunner(), RunChecks()
     if folder is not None:
         runner.names = existing_names(folder, [values for _, values, _ in composed])
         runner.readings.find(folder, [values for _, values, _ in composed])
-    if not is_search and launcher != "fedsim":  # fedsim's launcher gives each member a different name
+    if not is_search and launcher != "fedsim":  # fedsim's launcher gives each run a different name
         new = [each for each, values, choices in composed if member_key(values, choices) not in runner.names]
         _check_names(new, launcher)
     doubts: list[str] = []
     objective: Objective | None = None
-    for member, (each, values, choices) in zip(members, composed, strict=True):
-        with naming_the_method(member, members):
+    for run, (each, values, choices) in zip(runs, composed, strict=True):
+        with naming_the_method(run, runs):
             assembly = Assembly({**values, "out": None}, choices)
             name = runner.names.get(member_key(values, choices))
             if name is None and folder is not None and not is_search and launcher != "fedsim":
@@ -123,20 +123,20 @@ def warn_of_own_defaults(overrides: Sequence[str], varied: Mapping[str, Sequence
 
 
 def _check_names(configs: Sequence[DictConfig], launcher: str) -> None:
-    """Reject a sweep in which two different members would have the same folder.
+    """Reject a sweep in which two different runs would have the same folder.
 
     Args:
-        configs: the configuration of each member, including the section ``hydra``.
+        configs: the configuration of each run, including the section ``hydra``.
         launcher: the name of the chosen launcher.
 
     Raises:
-        ConfigError: naming the folder, and the settings in which the two members differ.
+        ConfigError: naming the folder, and the settings in which the two runs differ.
     """
-    members: dict[str, DictConfig] = {}
+    runs: dict[str, DictConfig] = {}
     for config in configs:
         name = subdir(config)
-        earlier = members.setdefault(name, config)
-        if resolved(earlier) != resolved(config):  # without the section `hydra`, which differs between all members
+        earlier = runs.setdefault(name, config)
+        if resolved(earlier) != resolved(config):  # without the section `hydra`, which differs between all runs
             both = earlier.hydra.overrides.task, config.hydra.overrides.task
             one, other = (" ".join(each for each in own if each not in rest) for own, rest in (both, both[::-1]))
             raise ConfigError(
@@ -146,7 +146,7 @@ def _check_names(configs: Sequence[DictConfig], launcher: str) -> None:
 
 
 def _check_search(varied: Mapping[str, Sequence[str]], sweeper: DictConfig) -> None:
-    """Reject settings of a search whose members could not be compared."""
+    """Reject settings of a search whose runs could not be compared."""
     for key in ONE_VALUE:
         if key in varied:
             raise ConfigError(f"{key}={','.join(varied[key])}: must be one value, a search would choose among several")
@@ -161,17 +161,17 @@ def _check_search(varied: Mapping[str, Sequence[str]], sweeper: DictConfig) -> N
 
 
 def probes(overrides: Sequence[str]) -> list[list[str]]:
-    """Return the overrides of some members that together have all values of a search.
+    """Return the overrides of some runs that together have all values of a search.
 
-    There is a member for each combination of choices in groups, and one for each further value of another key. For
-    ``strategy=a,b local.lr=1,2,3``, the members have ``a 1``, ``b 1``, ``a 2`` and ``a 3``.
+    There is a run for each combination of choices in groups, and one for each further value of another key. For
+    ``strategy=a,b local.lr=1,2,3``, the runs have ``a 1``, ``b 1``, ``a 2`` and ``a 3``.
     """
     parsed = parse(overrides)
     fixed = [str(each.input_line) for each in parsed if not each.is_sweep_override()]
     varied = values_by_key(parsed)
     first_values = {key: values[0] for key, values in varied.items()}
     groups = [key for key in varied if key in GROUPS]
-    # Each member has the first value of every key, except for these changes:
+    # Each run has the first value of every key, except for these changes:
     changes = [dict(zip(groups, choices, strict=True)) for choices in product(*(varied[key] for key in groups))]
     changes += [{key: value} for key, values in varied.items() if key not in GROUPS for value in values[1:]]
     return [[*fixed, *(f"{key}={value}" for key, value in {**first_values, **change}.items())] for change in changes]

@@ -13,7 +13,7 @@ from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.compose import compose
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.runs import load
-from fedsim.sweeps.grids import members_of
+from fedsim.sweeps.grids import overrides_of_runs
 
 GLOBAL = "# @package _global_\n"
 FILES = {
@@ -107,7 +107,7 @@ def test_a_file_chooses_the_launcher(word: str, launcher: str) -> None:
 @pytest.mark.slow
 def test_the_command_line_takes_precedence_over_the_grid_of_a_swept_file() -> None:
     words = ["experiment=rates,steps", "local.lr=0.5"]
-    assert [" ".join(each) for each in members_of(compose(words, RunMode.MULTIRUN), words)] == [
+    assert [" ".join(each) for each in overrides_of_runs(compose(words, RunMode.MULTIRUN), words)] == [
         "experiment=rates local.lr=0.5",
         "experiment=steps local.lr=0.5 local.steps=1",
         "experiment=steps local.lr=0.5 local.steps=2",

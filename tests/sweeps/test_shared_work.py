@@ -20,7 +20,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.repeats import run_warnings
 from fedsim.data import loading
-from fedsim.sweeps import member_process, temporary
+from fedsim.sweeps import run_process, temporary
 from fedsim.sweeps.shared_data import DATA_FOLDER, sharing_data, with_shared_data
 
 SMALL = ["clients=2", "cohort=2", "rounds=1", "partition=iid", "model.hidden=4"]
@@ -135,7 +135,7 @@ def test_each_run_gets_the_warnings_of_the_loading() -> None:
 
 @pytest.mark.slow
 def test_only_runs_without_the_users_code_share_a_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member_process, "start_process", start := Mock(wraps=member_process.start_process))
+    monkeypatch.setattr(run_process, "start_process", start := Mock(wraps=run_process.start_process))
     Path("mine.yaml").write_text("_target_: sharer.Forgetful\n")
     runs = fedsim.sweep(*SMALL, *TABLE, "strategy=fedavg,fedbuff,mine", "seed=0,1", out="sweep", jobs=1)
     assert (len(runs), start.call_count) == (6, 3)

@@ -262,7 +262,7 @@ def test_a_spawned_member_survives_signals_while_it_imports(folder: Path, monkey
         patch.setattr(sys, "platform", "darwin")
         assert not can_fork()
     monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)
-    monkeypatch.setattr("fedsim.sweeps.member_process.start_process", start_and_signal)
+    monkeypatch.setattr("fedsim.sweeps.run_process.start_process", start_and_signal)
     for name in ("torch", "pickle"):  # nor may it import the files of its folder
         (folder / f"{name}.py").write_text("raise SystemExit(3)")
     assert main(["run", "-m", *QUICK, "seed=0", "out=sweep"]) == 0

@@ -31,7 +31,7 @@ from fedsim.runs.trained.saved_encoding import ENCODING_FILE, read_saved
 
 @dataclass
 class Readings:
-    """Chooses the reading of each member of a sweep. The object is copied to the processes of the members."""
+    """Chooses the reading of each run of a sweep. The object is copied to the processes of the runs."""
 
     _known: set[str] | None = None
     """The settings that data had when the sweep began; None if it began with the present reading."""
@@ -43,7 +43,7 @@ class Readings:
     """Whether the earlier reading gives other examples, by the settings of data and problem."""
 
     def find(self, folder: Path, configs: Iterable[Mapping[str, Any]]) -> None:
-        """Find out whether runs in the folder have read the data of one of these members in the earlier way."""
+        """Find out whether runs in the folder have read the data of one of these planned runs in the earlier way."""
         sources = [_source(each["data"]) for each in configs]
         for marker in folder.glob(f"*/{MARKER}"):
             with contextlib.suppress(FedsimError, LookupError, TypeError, AttributeError):  # a run that cannot be read
@@ -54,7 +54,7 @@ class Readings:
                         found.append(_source(load(marker.parent).config["data"]))
 
     def choose(self, assembly: Assembly, path: Path | None) -> str:
-        """Give an earlier reading to the member in ``path`` if it needs it; return its release if the run is new."""
+        """Give an earlier reading to the run in ``path`` if it needs it; return its release if the run is new."""
         problem = assembly.problem
         if not isinstance(problem, LabelledProblem) or assembly.overwrite:
             return ""
@@ -91,7 +91,7 @@ class Readings:
         return self._differs[key]
 
     def _needs_earlier(self, assembly: Assembly) -> bool:
-        """Return whether a new member would have other examples than the stored runs of its sweep."""
+        """Return whether a new run would have other examples than the stored runs of its sweep."""
         data = assembly.config["data"]
         if self._known is None or (assembly.initial and Path(str(assembly.initial)).with_name(ENCODING_FILE).exists()):
             return False
@@ -125,7 +125,7 @@ def _stored_reading(path: Path) -> Reading:
 
 
 def _data_sha256(assembly: Assembly, kind: type[Reading] = Reading, earlier: bool = False) -> str | None:
-    """Return the hash of a member's data in one of the readings; None if this reading rejects them."""
+    """Return the hash of a run's data in one of the readings; None if this reading rejects them."""
     problem = _prepared(assembly, kind, earlier)
     return None if problem is None else str(base_sha256(data_identity(problem)))
 

@@ -1,8 +1,8 @@
-"""The process in which fedsim's launcher runs a member, or several one after the other.
+"""The process in which fedsim's launcher executes a run, or several one after the other.
 
 It sends tuples to the launcher: ``("progress", share, status)``, ``("stdout", line)``, ``("stderr", line)``,
 ``("warning", text, topic)``, ``("python warning", text, lines)``, ``("failure", failure)``, ``("imports", modules of
-libraries, own packages)``, and ``("idle",)`` when its member has ended and it can receive the next :class:`Job`.
+libraries, own packages)``, and ``("idle",)`` when its run has ended and it can receive the next :class:`Job`.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from fedsim.sweeps.gpus import use_gpu
 from fedsim.sweeps.hydra_config import LazyConfig
 from fedsim.sweeps.libraries import SeenImports, own_packages
 from fedsim.sweeps.library_server import LIBRARY_SERVER
-from fedsim.sweeps.member_output import end_output, send, send_output
 from fedsim.sweeps.members import (
     MemberRunner,
 )
 from fedsim.sweeps.processes import ALL_SIGNALS, Process, can_fork, start_process
+from fedsim.sweeps.run_output import end_output, send, send_output
 from fedsim.sweeps.serving import wait_for_launcher
 from fedsim.sweeps.shared_data import DATA_FOLDER
 
@@ -56,17 +56,17 @@ if TYPE_CHECKING:
     from fedsim.simulation.engine import Simulation
 
 MESSAGE_SECONDS = 0.25
-"""Shortest time between two messages of a member about its progress."""
+"""Shortest time between two messages of a run about its progress."""
 
 IN_USE = 75
-"""Exit status of a member's process if another sweep runs the same member; ``EX_TEMPFAIL`` in ``sysexits.h``."""
+"""Exit status of a run's process if another sweep executes the same run; ``EX_TEMPFAIL`` in ``sysexits.h``."""
 
 
 class Job(NamedTuple):
-    """A member for a process.
+    """A run, as a process receives it.
 
     Attributes:
-        runner: the object that runs it.
+        runner: the object that executes it.
         path: its folder.
         values: its configuration as plain values.
         choices: the name of the choice in each group.
@@ -87,12 +87,12 @@ class Job(NamedTuple):
 
     @property
     def shares_process(self) -> bool:
-        """Whether its process may run other members before and after it."""
+        """Whether its process may execute other runs before and after it."""
         return self.hydra is None and self.config is None
 
 
 def needs_own_process(values: Mapping[str, Any]) -> bool:
-    """Return whether a member with these settings gets a new process.
+    """Return whether a run with these settings gets a new process.
 
     The user's code may keep a state in its modules, or change libraries. GPUs, Ray and trackers keep a state in their
     process, too.
@@ -110,7 +110,7 @@ class IdleProcesses:
         self._senders: dict[Process, Connection] = {}
 
     def add(self, process: Process, pipe: Connection) -> None:
-        """Keep a process whose member has ended."""
+        """Keep a process whose run has ended."""
         self._idle.append((process, pipe))
 
     def process_for(self, job: Job, is_cancelled: Callable[[], bool]) -> tuple[Process, Connection]:
@@ -155,12 +155,12 @@ def _server_for(job: Job, is_cancelled: Callable[[], bool]) -> ForkServer | None
         return None
     if job.hydra and job.hydra[0].hydra.job.env_set:  # a library may read these variables at its import
         return None
-    libraries.add_member(job.values, job.runner.code)
+    libraries.add_run(job.values, job.runner.code)
     return libraries.ready(is_cancelled)
 
 
 def _run_jobs(job: Job, data_folder: Path | None, jobs: Connection, pipe: Connection) -> None:
-    """Run a job, then those from ``jobs``, and exit. A member that fails is the last of its process."""
+    """Run a job, then those from ``jobs``, and exit. A run that fails is the last of its process."""
     for number in ALL_SIGNALS - {signal.SIGTERM}:  # the launcher also receives these signals, and then sends SIGTERM
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ALL_SIGNALS)
@@ -172,7 +172,7 @@ def _run_jobs(job: Job, data_folder: Path | None, jobs: Connection, pipe: Connec
         gc.collect()
         try:
             job = jobs.recv()
-        except (EOFError, OSError):  # no member is left
+        except (EOFError, OSError):  # no run is left
             break
         reset_peak_memory()
     end_output()
@@ -180,7 +180,7 @@ def _run_jobs(job: Job, data_folder: Path | None, jobs: Connection, pipe: Connec
 
 
 def _run(job: Job, pipe: Connection) -> int:
-    """Run one member, and return an exit status."""
+    """Execute one run, and return an exit status."""
     limit_threads(job.threads)
     use_gpu(job.gpu)
     runner, next_message = job.runner, 0.0
@@ -227,9 +227,9 @@ def _run(job: Job, pipe: Connection) -> int:
 
 
 def _stop_with_launcher(data_folder: Path | None) -> None:
-    """Wait until the launcher exits, and then stop this member.
+    """Wait until the launcher exits, and then stop this run.
 
-    A launcher that is killed cannot stop its members, or delete their shared data.
+    A launcher that is killed cannot stop its runs, or delete their shared data.
     """
     wait_for_launcher()
     if data_folder is not None:

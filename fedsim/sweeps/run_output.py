@@ -1,4 +1,4 @@
-"""Sends the output and the warnings of a member's process to the launcher."""
+"""Sends the output and the warnings of a run's process to the launcher."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ def send(pipe: Connection | None, *message: Any) -> None:
 
 
 class _PipeStream(io.TextIOBase):
-    """An output stream that sends whole lines to the launcher, so that the lines of different members do not mix."""
+    """An output stream that sends whole lines to the launcher, so that the lines of different runs do not mix."""
 
-    def __init__(self, pipe: Connection | None, kind: str) -> None:
-        self.pipe, self.kind, self.incomplete = pipe, kind, ""
+    def __init__(self, pipe: Connection | None, message_type: str) -> None:
+        self.pipe, self.message_type, self.incomplete = pipe, message_type, ""
 
     @override
     def write(self, text: str) -> int:
         *lines, self.incomplete = (self.incomplete + text).split("\n")
         for line in lines:
-            send(self.pipe, self.kind, line)
+            send(self.pipe, self.message_type, line)
         return len(text)
 
     @override

@@ -1,6 +1,6 @@
-"""Derives the settings of a run from those of another run of its *kind*, without Hydra and OmegaConf.
+"""Derives the settings of a run from those of another, without Hydra and OmegaConf.
 
-Runs are of one kind if their overrides differ only in numbers, such as the seed or a rate, and in their folder's name.
+Their overrides may differ only in numbers, such as the seed or a rate, and in the name of the run's folder.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Composed(NamedTuple):
     config: Callable[[], DictConfig]
 
 
-def kind_of(overrides: Sequence[Override]) -> tuple[str, ...]:
-    """Return a key that is equal for the overrides of runs of one kind."""
+def key_without_numbers(overrides: Sequence[Override]) -> tuple[str, ...]:
+    """Return a key that is equal for overrides that differ only in numbers and in the name of the folder."""
     key = []
     for each in overrides:
         value_type = type(each.value())
@@ -53,8 +53,8 @@ def kind_of(overrides: Sequence[Override]) -> tuple[str, ...]:
     return tuple(key)
 
 
-class Kind:
-    """A run that was composed in full.
+class FullComposition:
+    """The settings of a run that was composed in full, from which those of others are derived.
 
     Args:
         config: its configuration, including the section ``hydra``.
@@ -83,7 +83,10 @@ class Kind:
         self.needs_job = bool(self._has_resolvers or any(hooks) or has_logging)
 
     def changes(self, overrides: Sequence[Override]) -> dict[str, Any] | None:
-        """Return the other values of a run of this kind, by key; None if they may affect further settings."""
+        """Return the values in which another run differs, by key; None if they may affect further settings.
+
+        Its overrides must have the same :func:`key_without_numbers`.
+        """
         if self._has_resolvers:
             return None
         changes = {}

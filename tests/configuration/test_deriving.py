@@ -49,8 +49,8 @@ def with_hydra_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_derived_settings_equal_those_composed_in_full(words: str, later: str) -> None:
     composer = Composer()
-    for number, member in enumerate(expand(read_words(words.split()))):
-        derived, whole = composer.settings([*member, *later.split()], number), Composer()([*member, *later.split()])
+    for number, run in enumerate(expand(read_words(words.split()))):
+        derived, whole = composer.settings([*run, *later.split()], number), Composer()([*run, *later.split()])
         whole.hydra.job.num, whole.hydra.job.id = number, str(number)
         assert repr([derived.values, derived.choices]) == repr([resolved(whole), choice_names(whole.hydra)])
         assert OmegaConf.to_container(derived.config()) == OmegaConf.to_container(whole)
@@ -59,12 +59,12 @@ def test_derived_settings_equal_those_composed_in_full(words: str, later: str) -
 
 
 @pytest.mark.repeats
-def test_a_kind_is_composed_once_and_each_run_gets_its_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_with_other_numbers_are_composed_once_and_each_is_warned(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("empty.yaml").touch()
-    monkeypatch.setattr(compose, "Kind", kind := Mock(wraps=compose.Kind))
+    monkeypatch.setattr(compose, "FullComposition", in_full := Mock(wraps=compose.FullComposition))
     composer = Composer()
-    for member in expand(["experiment=empty.yaml", "seed=0,1", "local.lr=0.1,0.2", "overwrite=true,false"]):
+    for run in expand(["experiment=empty.yaml", "seed=0,1", "local.lr=0.1,0.2", "overwrite=true,false"]):
         with run_warnings() as warned:
-            composer.settings(member)
+            composer.settings(run)
         assert "has no settings" in "".join(warned)
-    assert kind.call_count == 2
+    assert in_full.call_count == 2
