@@ -331,22 +331,18 @@ class Supervised(LabelledProblem):
         channels_last: bool = False,
         evaluate_train: bool = False,
     ) -> None:
-        if not targets and isinstance(data, TableFile) and data.default_targets in self.allowed_targets:
-            targets = data.default_targets
-        if not targets and isinstance(data, Dataset) and data.targets == "survival":
-            targets = data.targets
+        targets = targets or _default_targets(data, self.allowed_targets)
         metrics, class_weights, better = without_omegaconf((metrics, class_weights, better))
         self.intervals = check_intervals(intervals)
         self.micro_batch = check_optional_int("micro_batch", micro_batch, minimum=1)
-        self.targets = check_choice("targets", targets or self.allowed_targets[0], self.allowed_targets)
+        self.targets = check_choice("targets", targets, self.allowed_targets)
         super().__init__(data, partition, self.targets)
-        self.model: Any = Mlp() if model is None else model
-        if isinstance(model, (list, tuple)):
-            self.model = Architectures(model)
+        self.model: Any = _as_model(model)
         if server_examples is not None:
             self.server_examples = self._server_source = checked_source(server_examples)
         if output is not None:
             self.output = self._output = check_output(output)
+
         kind = output_kind(self.targets)
         self.loss: str | MeasureFunction = next(iter(kind.losses)) if loss is None else loss
         self.metrics = next(iter(kind.metrics)) if metrics is None else metrics
@@ -356,13 +352,14 @@ class Supervised(LabelledProblem):
         self._model_metrics: dict[str, ModelMetric] = {}
         self.positive, self.scale_targets = positive, check_bool("scale_targets", scale_targets)
         self._loss, self._metrics = checked_measures(self)
+
         self.validation = check_number("validation", validation, minimum=0, maximum=0.5)
         self.client_validation = check_number("client_validation", client_validation, minimum=0, maximum=0.5)
         self.client_test = check_number("client_test", client_test, minimum=0, maximum=0.5)
-        if not isinstance(private, str) or not private:
-            raise ConfigError(f"private={private}: must be none, head, norms, or a pattern for names of parameters")
-        self.private, self.buffers = private, check_choice("buffers", buffers, ("average", "local", "reject"))
+        self.private = _check_private(private)
+        self.buffers = check_choice("buffers", buffers, ("average", "local", "reject"))
         self._has_personal_models = private != "none" or buffers == "local"
+
         self.precision = check_choice("precision", precision, PRECISIONS)
         self.compile = check_bool("compile", compile)
         if check_bool("channels_last", channels_last):  # otherwise no attribute, which would change the problem's hash
@@ -373,19 +370,14 @@ class Supervised(LabelledProblem):
             self.evaluate_train = self._fedsim_evaluates_train = True
         if self.compile:
             check_compiler()
-        if not (isinstance(self.model, (nn.Module, Model)) or callable(self.model)):
-            raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
+        _check_model(self.model)
+
         self.better = type(self).better if better is None else better
         self._stated_directions()  # checks the setting
         self.client_parts = tuple(part for part, share in held_out.client_shares(self).items() if share)
         held_out.choose_client_tests(self)
-        self.monitor = check_choice("monitor", monitor, ("shared", "personal"))
-        is_personal = monitor == "personal"
-        if is_personal and "validation" not in self.client_parts:
-            raise ConfigError("monitor=personal: test data must not decide, set problem.client_validation=0.1")
-        is_validated = self.validation or (self._has_personal_models and self.client_validation)
-        # Otherwise a subclass has chosen the metric.
-        if is_personal or (type(self).target_metric is None and is_validated):
+        self.monitor = _check_monitor(monitor, self.client_parts)
+        if _derives_target(self):
             self.target_metric = self._derived_target = _first_target(self)
 
     def _monitored(self, metric: str) -> str:
@@ -1033,6 +1025,50 @@ def fault_of_copies(problem: object, through: Through | None = None, module: nn.
     module = flat.module if module is None else module
     batch = _small_batch(problem) if has_own_code(module, flat.loss) else None
     return "" if batch is None else copy_fault(module, batch, through)
+
+
+def _default_targets(data: Any, allowed: tuple[str, ...]) -> str:
+    """Return the kind of targets that the data state, or else the first of those that a problem allows."""
+    if isinstance(data, TableFile) and data.default_targets in allowed:
+        return data.default_targets
+    if isinstance(data, Dataset) and data.targets == "survival":
+        return data.targets
+    return allowed[0]
+
+
+def _as_model(model: Any) -> Any:
+    if model is None:
+        return Mlp()
+    if isinstance(model, (list, tuple)):
+        return Architectures(model)
+    return model
+
+
+def _check_model(model: Any) -> None:
+    if not (isinstance(model, (nn.Module, Model)) or callable(model)):
+        raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
+
+
+def _check_private(private: str) -> str:
+    if not isinstance(private, str) or not private:
+        raise ConfigError(f"private={private}: must be none, head, norms, or a pattern for names of parameters")
+    return private
+
+
+def _check_monitor(monitor: str, client_parts: tuple[str, ...]) -> str:
+    checked = check_choice("monitor", monitor, ("shared", "personal"))
+    if monitor == "personal" and "validation" not in client_parts:
+        raise ConfigError("monitor=personal: test data must not decide, set problem.client_validation=0.1")
+    return checked
+
+
+def _derives_target(problem: Supervised) -> bool:
+    """Return whether ``target_metric`` follows from the settings."""
+    if problem.monitor == "personal":
+        return True
+    if type(problem).target_metric is not None:  # a subclass has chosen the metric
+        return False
+    return bool(problem.validation or (problem._has_personal_models and problem.client_validation))
 
 
 def _check_copy(problem: Supervised, module: nn.Module | None = None) -> None:

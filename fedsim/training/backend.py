@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -86,41 +87,66 @@ def trainer_for(
         return _group_trainer(problem, jobs, randomness, device, kernel, flags)
 
 
+class _Gradients(NamedTuple):
+    """What computes the gradients of a trainer."""
+
+    problem: Problem
+    computed_by: str
+    """The name of what computes the problem's own gradients, for ``run.log``."""
+    engines: Sequence[Engine] = ()
+    """Without any, the problem itself computes the gradients, task by task."""
+
+
 def _group_trainer(
     problem: Problem, jobs: Mapping[str, LocalSGD], randomness: Randomness, device: torch.device, kernel: str,
     flags: GpuFlags,
 ) -> GroupTrainer:  # fmt: skip
-    engines: list[Engine] = []  # if it stays empty, the problem itself computes the gradients, task by task
-    computed_by = problem.computed_by
+    chosen = _choose_gradients(problem, jobs, device, kernel, flags)
+    trainer = GroupTrainer(chosen.problem, jobs, randomness, device, chosen.engines, flags=flags)
+    trainer.steps_in_c = kernel != "torch" and bool(instruction_sets())
+    trainer.how_trained = _how_trained(chosen.problem, jobs, chosen.engines, chosen.computed_by)
+    return trainer
+
+
+def _choose_gradients(
+    problem: Problem, jobs: Mapping[str, LocalSGD], device: torch.device, kernel: str, flags: GpuFlags
+) -> _Gradients:
+    """Return the first row that fits in the table of :func:`trainer_for`."""
     chain = problem.chain() if problem.trains else None
-    has_own_loss = problem.trains and any(rule.has_own_loss for rule in jobs.values())
-    if has_own_loss or any(rule.changes_examples for rule in jobs.values()):
-        computed_by = "torch, with the loss of the local rule" if has_own_loss else computed_by
-        if device.type != "cpu":
-            problem = problem.to_device(device)
-    elif not problem.trains:
-        engines = [ZeroGradient()]
-    elif chain is not None:
-        engines = [ClosedForm(chain, device, device_examples(problem, device))]
+    if problem.trains and any(rule.has_own_loss for rule in jobs.values()):
+        return _Gradients(_on_device(problem, device), "torch, with the loss of the local rule")
+    if any(rule.changes_examples for rule in jobs.values()):
+        return _Gradients(_on_device(problem, device), problem.computed_by)
+    if not problem.trains:
+        return _Gradients(problem, problem.computed_by, [ZeroGradient()])
+    if chain is not None:
+        engines: list[Engine] = [ClosedForm(chain, device, device_examples(problem, device))]
         if kernel_for(kernel) == "native" and device.type == "cpu" and NativeEngine.can_train(chain):
             engines.insert(0, NativeEngine(chain))
-    elif (with_features := problem._keeping_features(partial(_read_by_task, problem, jobs))) is not problem:
-        problem = with_features if device.type == "cpu" else with_features.to_device(device)
-        computed_by = "torch, from kept features of the frozen backbone"
-    elif device.type == "cpu":
-        with_native = problem.with_linear(NativeLinear)
-        has_linear_layers = with_native is not problem
-        if has_linear_layers and kernel_for(kernel) == "native":
-            problem = with_native.with_layers(NativeConvolution.put_into)
-            computed_by = f"torch, with linear layers {'' if problem is with_native else 'and convolutions '}in C"
-    else:
-        engines = _vmapped(problem, device, flags)
-        if not engines:
-            problem = problem.to_device(device)
-    trainer = GroupTrainer(problem, jobs, randomness, device, engines, flags=flags)
-    trainer.steps_in_c = kernel != "torch" and bool(instruction_sets())
-    trainer.how_trained = _how_trained(problem, jobs, engines, computed_by)
-    return trainer
+        return _Gradients(problem, problem.computed_by, engines)
+    with_features = problem._keeping_features(partial(_read_by_task, problem, jobs))
+    if with_features is not problem:
+        return _Gradients(_on_device(with_features, device), "torch, from kept features of the frozen backbone")
+    if device.type == "cpu":
+        return _with_layers_in_c(problem, kernel)
+    if engines := _vmapped(problem, device, flags):
+        return _Gradients(problem, problem.computed_by, engines)
+    return _Gradients(problem.to_device(device), problem.computed_by)
+
+
+def _on_device(problem: Problem, device: torch.device) -> Problem:
+    return problem if device.type == "cpu" else problem.to_device(device)
+
+
+def _with_layers_in_c(problem: Problem, kernel: str) -> _Gradients:
+    """Let C compute a problem's linear layers and convolutions, if it has such layers and ``kernel`` allows it."""
+    with_linear = problem.with_linear(NativeLinear)
+    if with_linear is problem or kernel_for(kernel) != "native":
+        return _Gradients(problem, problem.computed_by)
+    with_convolutions = with_linear.with_layers(NativeConvolution.put_into)
+    if with_convolutions is with_linear:
+        return _Gradients(with_linear, "torch, with linear layers in C")
+    return _Gradients(with_convolutions, "torch, with linear layers and convolutions in C")
 
 
 def _read_by_task(problem: Problem, jobs: Mapping[str, LocalSGD]) -> NDArray[np.int64]:
