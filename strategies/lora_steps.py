@@ -43,6 +43,26 @@ def _matches(name: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(f".{name}.", f"*.{pattern}.*") for pattern in patterns)
 
 
+def _check_patterns(key: str, patterns: Sequence[str] | None, names: Sequence[str]) -> None:
+    for pattern in patterns or ():
+        if not any(_matches(name, [pattern]) for name in names):
+            layers = ", ".join(dict.fromkeys(name.rpartition(".")[0].rpartition(".")[2] for name in names))
+            raise ConfigError(f"strategy.{key}={pattern}: matches no layer that is trained; there are {layers}")
+
+
+def _places(layout: Layout) -> dict[str, slice]:
+    """Return the place of each tensor in the model's vector, by name."""
+    sizes = [prod(shape) for shape in layout.shapes]
+    return {
+        name: slice(end - size, end) for name, size, end in zip(layout.names, sizes, accumulate(sizes), strict=True)
+    }
+
+
+def _outputs_and_inputs(shape: Sequence[int], is_transposed: bool) -> tuple[int, int]:
+    rows, columns = shape[0], prod(shape[1:])
+    return (columns, rows) if is_transposed else (rows, columns)
+
+
 def _matrices(module: Any, convolutions: bool) -> dict[str, bool]:
     """Return the names of the weights of linear maps, each with whether it is stored as ``[in, out]``."""
     found: dict[str, bool] = {}
@@ -53,6 +73,20 @@ def _matrices(module: Any, convolutions: bool) -> dict[str, bool]:
             names = [name for name, _ in part.named_parameters(layer, recurse=False) if name.endswith("weight")]
             found |= dict.fromkeys(names, is_transposed)
     return found
+
+
+def _layers_below_adapters(module: Any, trained: list[str]) -> tuple[dict[str, bool], list[str]]:
+    """Return the weights that peft has adapted, as :func:`_matrices` does, and the parameters of the head."""
+    matrices = _matrices(module, convolutions=True)
+    weights = {name: matrices[name] for name in trained if name.endswith(".base_layer.weight")}
+    return weights, [name for name in trained if name not in weights]
+
+
+def _take_rank_and_alpha(rule: LowRankSteps, config: Any) -> None:
+    """Give a rule the rank and the scale of peft's ``LoraConfig``."""
+    if not rule.is_one_of_ranks:
+        rule.rank = config.r
+    rule.alpha = float(config.lora_alpha * (config.r**0.5 if config.use_rslora else 1))
 
 
 @dataclass
@@ -93,30 +127,28 @@ class LowRankSteps(LocalSGD):
         super().prepare(problem)
         module = problem.loaded_module(problem.initial()) if isinstance(problem, (Classification, Regression)) else None
         layout = problem.layout
-        ends = accumulate(prod(shape) for shape in layout.shapes)
-        shapes = dict(zip(layout.names, layout.shapes, strict=True))
-        place = {name: slice(end - prod(shapes[name]), end) for name, end in zip(shapes, ends, strict=True)}
-        trained = [name for name in shapes if place[name].start < layout.size - layout.statistics]  # not frozen ones
+        place = _places(layout)
+        trained = [name for name in place if place[name].start < layout.size - layout.statistics]  # not frozen ones
         if getattr(module, "peft_config", None) and any(".lora_" in name for name in trained):
             self._check_own_adapters(module)
             weights: dict[str, bool] = {}
             head = [name for name in trained if self.merge != "frozen_a" or ".lora_A." not in name]
         elif getattr(module, "trains_below_adapters", False):
-            config = self._check_own_adapters(module)
-            self.rank = self.rank if self.is_one_of_ranks else config.r
-            self.alpha = float(config.lora_alpha * (config.r**0.5 if config.use_rslora else 1))
-            matrices = _matrices(module, convolutions=True)
-            weights = {name: matrices[name] for name in trained if name.endswith(".base_layer.weight")}
-            head = [name for name in trained if name not in weights]
+            _take_rank_and_alpha(self, self._check_own_adapters(module))
+            weights, head = _layers_below_adapters(module, trained)
         else:
             weights, head = self._choose_layers(module, trained)
         self.places = [place[name] for name in weights]  # of each W in the model's vector
         self.is_transposed = list(weights.values())
         self.head_places = [place[name] for name in head]
-        sides = [(shapes[name][0], prod(shapes[name][1:]))[:: -1 if weights[name] else 1] for name in weights]
-        self.b_sizes, self.a_sizes = ([self.rank * each[side] for each in sides] for side in (0, 1))
+        shapes = dict(zip(layout.names, layout.shapes, strict=True))
+        sides = [_outputs_and_inputs(shapes[name], is_transposed) for name, is_transposed in weights.items()]
+        self.b_sizes = [self.rank * outputs for outputs, _ in sides]
+        self.a_sizes = [self.rank * inputs for _, inputs in sides]
         self.head_sizes = [prod(shapes[name]) for name in head]
-        self.sent_numbers = sum(self.b_sizes + self.head_sizes + ([] if self.merge == "frozen_a" else self.a_sizes))
+        self.sent_numbers = sum(self.b_sizes + self.head_sizes)
+        if self.merge != "frozen_a":
+            self.sent_numbers += sum(self.a_sizes)
 
     def _choose_layers(self, module: nn.Module | None, trained: list[str]) -> tuple[dict[str, bool], list[str]]:
         """Return the weights that get adapters, as :func:`_matrices` does, and the parameters of the head."""
@@ -130,11 +162,8 @@ class LowRankSteps(LocalSGD):
         weights = {name: matrices[name] for name in others if name in matrices}
         if not weights:
             raise ConfigError("strategy: LoRA needs a torch model with linear layers, such as model=transformer")
-        for key, patterns, names in (("layers", self.adapted_layers, [*weights]), ("head", self.head_layers, trained)):
-            for pattern in patterns or ():
-                if not any(_matches(name, [pattern]) for name in names):
-                    layers = ", ".join(dict.fromkeys(name.rpartition(".")[0].rpartition(".")[2] for name in names))
-                    raise ConfigError(f"strategy.{key}={pattern}: matches no layer that is trained; there are {layers}")
+        _check_patterns("layers", self.adapted_layers, list(weights))
+        _check_patterns("head", self.head_layers, trained)
         return {name: each for name, each in weights.items() if _matches(name, self.adapted_layers or ["*"])}, head
 
     @property

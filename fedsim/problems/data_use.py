@@ -54,29 +54,23 @@ def opening_lines(problem: Any) -> tuple[str, ...]:
 
 def data_use(problem: Any, data: Dataset) -> DataUse:
     """Describe a prepared supervised problem, given its data as they were read."""
-    encoding, given_tests = problem.encoding, problem._given_tests  # a pretrained model may have replaced the scaling
+    encoding = problem.encoding  # a pretrained model may have replaced the scaling
     if encoding is None or "_split" not in vars(problem):  # a subclass has prepared its examples itself
         return DataUse()
     is_scaled = encoding.scaling != "none" and (encoding.scaling != "bytes" or problem.train_x.is_floating_point())
     is_fitted = "scaling" in problem.pooled_statistics
-    is_default = (is_fitted and encoding.scaling in ("images", "bytes")) if is_scaled else not data.scaling_is_chosen
+    if is_scaled:
+        is_default = is_fitted and encoding.scaling in ("images", "bytes")
+    else:
+        is_default = not data.scaling_is_chosen
     held_out = _held_out(problem)
     parts = [f"{each.size:,} {_PURPOSES[key]} (problem.{each.setting}={each.share})" for key, each in held_out.items()]
     remedy = _how_not_to_scale(problem.data, data.is_lazy)
     lines = [
         f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
         f"training examples held out: {', '.join(parts) or 'none'}",
+        *_lines_about_tests(problem, data, held_out),
     ]
-    if data.test_is_split_off:
-        lines.append("test examples: a fifth of the data, because no test set was given")
-    if given_tests is not None:
-        untested = np.flatnonzero(given_tests.sizes == 0).tolist()
-        line = "clients are tested on their own test examples"
-        if untested:
-            line += f"; {listed(untested)} without any"
-        lines.append(line)
-    elif "client_test" in held_out and problem.sites is not None and problem.sites.clients_of_test() is not None:
-        lines.append("with problem.client_test=0, clients would be tested on their own test examples")
     entry = {
         "shape": list(encoding.shape),
         "scaled": is_scaled,
@@ -87,6 +81,21 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes)
     sentence = f"Some examples are held out from the clients' training data: {', '.join(parts)}."
     return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry, (sentence,) if held_out else ())
+
+
+def _lines_about_tests(problem: Any, data: Dataset, held_out: Mapping[str, _HeldOut]) -> list[str]:
+    lines = []
+    if data.test_is_split_off:
+        lines.append("test examples: a fifth of the data, because no test set was given")
+    if problem._given_tests is not None:
+        untested = np.flatnonzero(problem._given_tests.sizes == 0).tolist()
+        line = "clients are tested on their own test examples"
+        if untested:
+            line += f"; {listed(untested)} without any"
+        lines.append(line)
+    elif "client_test" in held_out and problem.sites is not None and problem.sites.clients_of_test() is not None:
+        lines.append("with problem.client_test=0, clients would be tested on their own test examples")
+    return lines
 
 
 def _held_out(problem: Any) -> dict[str, _HeldOut]:

@@ -252,14 +252,7 @@ class LabelledProblem(Problem):
         The result has the examples of each client as positions in ``rows``.
         """
         natural_ids = None if data.train_ids is None else data.train_ids.numpy()[rows]
-        if (strata := self._strata(data)) is None:
-            table = LabelTable(self.labels[rows], None, natural_ids)
-        else:
-            table = LabelTable(strata[rows], self.outputs if data.classes else int(strata.max()) + 1, natural_ids)
-        # Lazy examples reject an index with a message.
-        table.feature = lambda position: data.train_x[:].flatten(1)[:, position].double().numpy()[rows]
-        table.numbers = self._client_numbers(data)
-        table._fedsim_origin = rows, len(data.train_y)
+        table = _label_table(self, data, rows, natural_ids)
         if isinstance(self.partition, PartitionFile) and data.test_is_split_off:
             raise ConfigError(
                 f"partition.path={self.partition.path}: its indices would point to other examples, because a test set "
@@ -273,14 +266,7 @@ class LabelledProblem(Problem):
                 f"mixes; to keep them, set partition=natural clients={min(count, self.clients)}"
             )
         if natural_ids is not None and isinstance(self.partition, Natural):
-            # All examples of a client have the same natural client, so look at the first one.
-            firsts = [examples[0] for examples in spread.each(np.arange(self.clients))]
-            ids, self._sites = natural_ids[firsts], self._sites and self._sites.with_clients(rows[firsts])
-            names = data.client_names
-            self._natural_clients = ids if names is None else np.array([names[each] for each in ids.tolist()])
-            others = np.setdiff1d(np.asarray(data.train_ids), ids).tolist()
-            numbers = {client_number(each if names is None else names[each]) for each in others}
-            self._absent_clients = tuple(sorted(each for each in numbers if each is not None and each < self.clients))
+            _note_natural_clients(self, data, rows, spread)
             if table.numbers is not None and self._encoding is not None:  # so resumes and nodes get the same order
                 self._encoding = replace(self._encoding, inputs={**self._encoding.inputs, IN_ORDER: True})
         return spread
@@ -334,6 +320,34 @@ class LabelledProblem(Problem):
         if counts is not None:
             columns |= {f"class_{label}": each for label, each in enumerate(counts.T)}
         return columns
+
+
+def _label_table(
+    problem: LabelledProblem, data: Dataset, rows: NDArray[np.int64], natural_ids: NDArray[np.int64] | None
+) -> LabelTable:
+    """Return what a partition may read of these rows of the training set."""
+    if (strata := problem._strata(data)) is None:
+        table = LabelTable(problem.labels[rows], None, natural_ids)
+    else:
+        table = LabelTable(strata[rows], problem.outputs if data.classes else int(strata.max()) + 1, natural_ids)
+    # Lazy examples reject an index with a message.
+    table.feature = lambda position: data.train_x[:].flatten(1)[:, position].double().numpy()[rows]
+    table.numbers = problem._client_numbers(data)
+    table._fedsim_origin = rows, len(data.train_y)
+    return table
+
+
+def _note_natural_clients(problem: LabelledProblem, data: Dataset, rows: NDArray[np.int64], spread: Spread) -> None:
+    """Set which natural client each client is, and the numbers of those that are left out."""
+    all_ids, names = np.asarray(data.train_ids), data.client_names
+    # All examples of a client have the same natural client, so look at the first one.
+    first_rows = rows[[examples[0] for examples in spread.each(np.arange(problem.clients))]]
+    ids = all_ids[first_rows]
+    problem._sites = problem._sites and problem._sites.with_clients(first_rows)
+    problem._natural_clients = ids if names is None else np.array([names[each] for each in ids.tolist()])
+    others = np.setdiff1d(all_ids, ids).tolist()
+    numbers = {client_number(each if names is None else names[each]) for each in others}
+    problem._absent_clients = tuple(sorted(each for each in numbers if each is not None and each < problem.clients))
 
 
 def _ignores_natural_clients(partition: Partition) -> bool:

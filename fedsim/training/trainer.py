@@ -282,19 +282,17 @@ class GroupTrainer(Trainer):
         if len(tasks) == 1 and self._needs_second_row(info):
             rows = tasks * 2
             batches = self._make_batches(rows)
+        may_depend_on_stack = len(tasks) > 1 and info.runs_user_code
         context = payload = None
         try:
             context = self._make_context(rows, batches)
             with self._seeded(info, tasks), collecting(context.step_losses if self._has_losses else None):
                 rule = with_numbers(info.rule, tasks[0].numbers)  # a copy, so that other tasks miss what it assigns
                 payload = context.run(rule)
-                drawn = len(tasks) > 1 and info.runs_user_code and has_drawn(STACK_SEED, self.device)
+                drawn = may_depend_on_stack and has_drawn(STACK_SEED, self.device)
             if context.has_raised_steps:
-                warn_once(
-                    f"{type(rule).__name__} has raised ctx.steps, which adds no steps; only lower it, as with "
-                    "np.minimum, and set the largest number as local.steps"
-                )
-            has_other_steps = len(tasks) > 1 and info.runs_user_code and (context.steps != batches.steps).any()
+                _warn_of_raised_steps(rule)
+            has_other_steps = may_depend_on_stack and (context.steps != batches.steps).any()
             if not drawn and not has_other_steps:
                 return self._make_results(tasks, payload, context)
             info.draws_globally |= drawn
@@ -563,3 +561,10 @@ class GroupTrainer(Trainer):
         result = self._make_results(tasks, payload, context)[-1]
         change = [context.change(context.end)[-1]] if with_change else []
         return [*change, *result.payload.values(), *result.state.values()]
+
+
+def _warn_of_raised_steps(rule: LocalSGD) -> None:
+    warn_once(
+        f"{type(rule).__name__} has raised ctx.steps, which adds no steps; only lower it, as with "
+        "np.minimum, and set the largest number as local.steps"
+    )

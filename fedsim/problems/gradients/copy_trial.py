@@ -119,21 +119,14 @@ REMEDY = "its methods and the loss must not name it by an outer variable, and __
 def _restoring(module: nn.Module, batch: Batch) -> Iterator[None]:
     """A context that restores a module's tensors, and all variables that its code, its hooks and the loss can reach."""
     found = reachable([module, batch._loss.function, parameter_hooks(module), global_hooks()], _variables)
-    shared = shared_weights(module)
-    held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, (Tensor, np.ndarray))]
-    own = {id(each): each for each in (*module.parameters(), *module.buffers(), *held) if id(each) not in shared}
+    own = _own_arrays(module)
     with ExitStack() as undo:
         for key, (value, parts) in found.items():
             kind = type(value)
             if issubclass(kind, nn.Module) or (key in own and is_lazy(value)):  # lazy ones change their classes
                 undo.callback(object.__setattr__, value, "__class__", kind)
             if issubclass(kind, Tensor) and (key in own or not value.ndim):
-                undo.callback(setattr, value, "data", value.data)
-                if value.is_leaf and value.requires_grad:
-                    undo.callback(setattr, value, "grad", value.grad)
-                    value.grad = None
-                if not is_lazy(value):
-                    value.data = value.data.clone()
+                _set_aside(value, undo)
             elif kind is np.ndarray and key in own and value.flags.writeable:
                 undo.callback(np.copyto, value, value.copy())
             elif kind in (torch.Generator, np.random.RandomState):
@@ -145,6 +138,23 @@ def _restoring(module: nn.Module, batch: Batch) -> Iterator[None]:
             else:
                 undo.callback(_restore, value, parts)
         yield
+
+
+def _own_arrays(module: nn.Module) -> dict[int, Any]:
+    """Return the tensors and arrays of a module by their ids, without the weights that its copies share."""
+    shared = shared_weights(module)
+    held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, (Tensor, np.ndarray))]
+    return {id(each): each for each in (*module.parameters(), *module.buffers(), *held) if id(each) not in shared}
+
+
+def _set_aside(tensor: Tensor, undo: ExitStack) -> None:
+    """Give a tensor a copy of its values and no gradient, until ``undo`` is closed."""
+    undo.callback(setattr, tensor, "data", tensor.data)
+    if tensor.is_leaf and tensor.requires_grad:
+        undo.callback(setattr, tensor, "grad", tensor.grad)
+        tensor.grad = None
+    if not is_lazy(tensor):
+        tensor.data = tensor.data.clone()
 
 
 def _variables(value: Any) -> dict[Any, Any]:

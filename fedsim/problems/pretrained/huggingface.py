@@ -334,9 +334,7 @@ class HuggingFace(Recorded, Model):
     def _build(self, outputs: int) -> nn.Module:
         config = self._config
         if self._task not in LANGUAGE:
-            names = self._label_names if len(self._label_names or ()) == outputs else None
-            config.id2label = {at: str(name) for at, name in enumerate(names or range(outputs))}
-            config.label2id = {name: at for at, name in config.id2label.items()}
+            _name_outputs(config, self._label_names, outputs)
             config.problem_type = output_kind(self._targets).problem_type
         model, report = self._weights(config)
         if model.num_parameters() >= LARGE_MODEL:
@@ -346,17 +344,17 @@ class HuggingFace(Recorded, Model):
         new = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
         self._fit(model, new)
         head = _language_head(model) if self._task in LANGUAGE else _new_head(model, new)
-        ends = self._tokenizer("").input_ids if self._task == TEXTS and self._tokenizer is not None else []
-        if pooler := ends and _replace_pooler(model, new, ends):
+        pooler = None
+        if self._task == TEXTS and self._tokenizer is not None and (ends := self._tokenizer("").input_ids):
+            pooler = _replace_pooler(model, new, ends)
+        if pooler:
             head = [*(name for name in head if not name.startswith(pooler)), pooler]  # so that peft saves it
         module: nn.Module = self._with_trained_parts(model, head).train()
         if pooler:  # steps on its weights would bring the large mean back
             model.get_submodule(pooler).requires_grad_(False)
         if self.lora:
             _train_in_float32(module)
-        for part in module.modules():
-            if hasattr(part, "running_mean") and not any(each.requires_grad for each in part.parameters()):
-                part.eval()  # a frozen BatchNorm keeps its statistics, too
+        _keep_frozen_statistics(module)
         if self._task == IMAGES:
             hook = FitImages(getattr(config, "num_channels", 3), self._image_size or None)
             module.register_forward_pre_hook(hook, with_kwargs=True)
@@ -434,6 +432,21 @@ class HuggingFace(Recorded, Model):
                 tokenizer.model_max_length = self._length()
             with quietly():
                 tokenizer.save_pretrained(folder)
+
+
+def _name_outputs(config: Any, names: Sequence[Any] | None, outputs: int) -> None:
+    """Give a configuration the names of the classes, or numbers unless there is one name for each output."""
+    if not names or len(names) != outputs:
+        names = range(outputs)
+    config.id2label = {at: str(name) for at, name in enumerate(names)}
+    config.label2id = {name: at for at, name in config.id2label.items()}
+
+
+def _keep_frozen_statistics(module: nn.Module) -> None:
+    """Let each BatchNorm whose parameters are frozen keep its statistics, too."""
+    for part in module.modules():
+        if hasattr(part, "running_mean") and not any(each.requires_grad for each in part.parameters()):
+            part.eval()
 
 
 def _train_in_float32(module: nn.Module) -> None:

@@ -31,24 +31,46 @@ def fit_head(model: Any, new: set[str], before: Mapping[int, str], now: Sequence
     outputs, known = model.config.num_labels, [str(before[at]) for at in sorted(before)]
     now = now[-outputs:] if len(known) == outputs else now  # one output stands for the second class
     layer, rows = output_layer(model, outputs), _rows(known, now)
-    own = {name for name, each in model.named_parameters() if layer and any(each is p for p in layer.parameters())}
+    own = _parameter_names(model, layer)
     is_loaded = len(known) == outputs and not own & new
-    if layer is not None and rows and (trained := layer if is_loaded else output_layer(load(), len(known))) is not None:
-        for mine, theirs in zip(layer.parameters(), trained.parameters(), strict=True):
-            mine.data = theirs.data[rows] if len(rows) == outputs else theirs.data[rows].diff(dim=0)
-        new -= own
-        return ""
-    classes = f"its head is for {listed(known)}, the data have {listed(now)}"
-    if is_loaded and not (layer is not None and _has_names(known) and _has_names(now)):
-        reorder_outputs(model, before, dict(enumerate(now)))
-        if sorted(each.casefold().removeprefix("label_") for each in known) == sorted(map(str.casefold, now)):
+    if layer is not None and rows:
+        trained = layer if is_loaded else output_layer(load(), len(known))
+        if trained is not None:
+            _take_outputs(layer, trained, rows, outputs)
+            new -= own
             return ""
-        return f"{classes}; the head is kept, and its outputs stand for the data's classes in this order"
-    if is_loaded and layer is not None:
-        layer.weight.data = nn.init.normal_(layer.weight.clone(), std=getattr(model.config, "initializer_range", 0.02))
-        if layer.bias is not None:
-            layer.bias.data = torch.zeros_like(layer.bias)
+    classes = f"its head is for {listed(known)}, the data have {listed(now)}"
+    if is_loaded:
+        if layer is None or not (_has_names(known) and _has_names(now)):
+            reorder_outputs(model, before, dict(enumerate(now)))
+            if _are_same_classes(known, now):
+                return ""
+            return f"{classes}; the head is kept, and its outputs stand for the data's classes in this order"
+        _initialise(layer, model.config)
     return f"{classes}; the head is replaced by a new one. To keep it, give the classes its names"
+
+
+def _parameter_names(model: Any, layer: nn.Module | None) -> set[str]:
+    """Return the names that the parameters of a layer have in the model."""
+    if layer is None:
+        return set()
+    return {name for name, each in model.named_parameters() if any(each is own for own in layer.parameters())}
+
+
+def _take_outputs(layer: nn.Module, trained: nn.Module, rows: list[int], outputs: int) -> None:
+    """Give a layer these rows of a trained one. One output for two classes gets the difference of their rows."""
+    for mine, theirs in zip(layer.parameters(), trained.parameters(), strict=True):
+        mine.data = theirs.data[rows] if len(rows) == outputs else theirs.data[rows].diff(dim=0)
+
+
+def _initialise(layer: Any, config: Any) -> None:
+    layer.weight.data = nn.init.normal_(layer.weight.clone(), std=getattr(config, "initializer_range", 0.02))
+    if layer.bias is not None:
+        layer.bias.data = torch.zeros_like(layer.bias)
+
+
+def _are_same_classes(known: Sequence[str], now: Sequence[str]) -> bool:
+    return sorted(each.casefold().removeprefix("label_") for each in known) == sorted(map(str.casefold, now))
 
 
 def _has_names(classes: Sequence[str]) -> bool:

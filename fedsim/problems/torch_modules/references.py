@@ -195,20 +195,7 @@ class _Redirection:
         self._copies = {key: each for key, each in copied.items() if not isinstance(each, _REBUILT)}
         holders = dict(self._copies)
         self._layers = [found[key][0] for key in layers & holders.keys()]
-        others = {key: each for key, each in found.items() if key not in holders}
-        # Another object, such as an experiment that has the model, stays shared: its settings may change.
-        kinds = (dict, list, tuple, deque, CellType, SharedDict)
-        followed = {key: each for key, each in others.items() if callable(each[0]) or isinstance(each[0], kinds)}
-        records = {key for key, (each, _) in followed.items() if _keys(each) & layers}
-        attributes = {id(part) for key in holders for part in found[key][1].values()}
-        for key, (each, parts) in others.items():
-            variables = _variables_of(parts) if type(each) is FunctionType else []
-            if named := layers & set(map(id, variables)):  # the function may record by these layers
-                records |= {id(one) for one in variables if type(one) in _DICTS and not one} - attributes
-                objects = [one for one in variables if id(one) in others and id(one) not in followed]
-                if any(named <= _keys(part) for one in objects for part in (one, *parts_of(one).values())):
-                    del followed[key]  # it needs the original layers as keys, because these objects stay as they are
-        self._stale = _leading_to([*holders, *records], followed) - holders.keys()
+        self._stale = _stale_objects(found, set(holders), layers)
         for key, holder in holders.items():
             for name, part in found[key][1].items():
                 # A class may have made the part anew in `__setstate__`, or left it out.
@@ -250,6 +237,39 @@ class _Redirection:
         other.__kwdefaults__, other.__dict__ = (dict(self.translated(parts[at]) or {}) for at in (2, 3))
         variables.update({name: self.translated(parts[name]) for name in own})
         return other
+
+
+def _stale_objects(found: Found, copied: set[int], layers: set[int]) -> set[int]:
+    """Return the ids of the objects that a copy shares with the original, and that must be replaced in the copy."""
+    others = {key: each for key, each in found.items() if key not in copied}
+    followed = {key: each for key, each in others.items() if _is_followed(each[0])}
+    records = {key for key, (each, _) in followed.items() if _keys(each) & layers}
+    attributes = {id(part) for key in copied for part in found[key][1].values()}
+    for key, variables in _functions_with_layers(others, layers):  # they may record by these layers
+        records |= {id(one) for one in variables if type(one) in _DICTS and not one} - attributes
+        objects = [one for one in variables if id(one) in others and id(one) not in followed]
+        if _any_has_keys(objects, layers & set(map(id, variables))):
+            del followed[key]  # it needs the original layers as keys, because these objects stay as they are
+    return _leading_to([*copied, *records], followed) - copied
+
+
+def _is_followed(value: Any) -> bool:
+    # Another object, such as an experiment that has the model, stays shared: its settings may change.
+    return callable(value) or isinstance(value, (dict, list, tuple, deque, CellType, SharedDict))
+
+
+def _functions_with_layers(found: Found, layers: set[int]) -> Iterator[tuple[int, list[Any]]]:
+    """Yield the id and the variables of each function that has one of the layers in a variable."""
+    for key, (each, parts) in found.items():
+        if type(each) is FunctionType:
+            variables = _variables_of(parts)
+            if layers & set(map(id, variables)):
+                yield key, variables
+
+
+def _any_has_keys(objects: list[Any], keys: set[int]) -> bool:
+    """Return whether one of the objects, or a part of it, has keys with all these ids."""
+    return any(keys <= _keys(part) for one in objects for part in (one, *parts_of(one).values()))
 
 
 def _variables_of(parts: dict[Any, Any]) -> list[Any]:

@@ -268,18 +268,15 @@ class _Check:
         """Check the instructions of a function, and its global variables, outer variables and defaults."""
         if function in self.functions:
             return
+        uses = self.functions[function] = _uses_in(function)
+        _check_instructions(function.__code__.co_qualname, uses)
+        self.variables(function, uses)
+        for each in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
+            self.value(each, "a default argument", is_copied=False)
+
+    def variables(self, function: FunctionType, uses: Uses) -> None:
+        """Check the global and outer variables that a function reads."""
         code = function.__code__
-        uses = uses_of(code)
-        if _origin(function) in _ONLY_READING and ("getattr",) in uses.variables:
-            literals = {each for each in code.co_consts if isinstance(each, str)}
-            variables = [each for each in uses.variables if each != ("getattr",)]
-            uses = replace(uses, variables=variables, attributes=uses.attributes | literals)
-        self.functions[function] = uses
-        if uses.lasting:
-            _refuse(f"{code.co_qualname} {uses.lasting}")
-        for name in sorted(uses.attributes):
-            if name.startswith(("__", "register_")) or name == "backward":
-                _refuse(f"{code.co_qualname} uses {name}")
         cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
         for name, *attributes in uses.variables:
             found = function.__globals__.get(name, getattr(builtins, name, None))
@@ -294,8 +291,6 @@ class _Check:
                 if len(path) == 1 and not isinstance(found, BuiltinFunctionType):
                     raise
                 _refuse(f"{code.co_qualname} uses {'.'.join(path)}")  # says more than the inside of a library
-        for each in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
-            self.value(each, "a default argument", is_copied=False)
 
     def holder(self, holder: Any, name: str, is_copied: bool) -> None:
         """Accept an object whose state is all in attributes, such as settings, and check its special methods."""
@@ -353,6 +348,25 @@ class _Check:
             changed = uses.exposed if uses.changes_tensors else uses.renamed if uses.augments else set()
             if names := changed & self.tensors:
                 _refuse(f"{function.__code__.co_qualname} may change {min(names)} in place")
+
+
+def _uses_in(function: FunctionType) -> Uses:
+    """Return what a function uses. In ``_ONLY_READING``, ``getattr`` reads the names among its literals."""
+    code = function.__code__
+    uses = uses_of(code)
+    if _origin(function) not in _ONLY_READING or ("getattr",) not in uses.variables:
+        return uses
+    literals = {each for each in code.co_consts if isinstance(each, str)}
+    variables = [each for each in uses.variables if each != ("getattr",)]
+    return replace(uses, variables=variables, attributes=uses.attributes | literals)
+
+
+def _check_instructions(function_name: str, uses: Uses) -> None:
+    if uses.lasting:
+        _refuse(f"{function_name} {uses.lasting}")
+    for name in sorted(uses.attributes):
+        if name.startswith(("__", "register_")) or name == "backward":
+            _refuse(f"{function_name} uses {name}")
 
 
 def _functions_in(value: Any) -> list[Any]:
