@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
-from functools import cache, partial
-from inspect import getattr_static, isroutine
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, ClassVar, TypeGuard, TypeVar, cast
 
 import numpy as np
@@ -17,6 +16,7 @@ from typing_extensions import override
 
 from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
 from fedsim.client.loss import LossContext
+from fedsim.client.overrides import TRAINING_METHODS, check_class_attributes, override_of_steps, training_methods_of
 from fedsim.client.work import PlannedTask, Work
 from fedsim.core.arguments import OWN_PREFIX, Recorded, replace_arguments
 from fedsim.core.checks import (
@@ -30,25 +30,15 @@ from fedsim.core.checks import (
     check_per_client,
 )
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import Overridable, is_fedsim
+from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw
-from fedsim.core.shortcuts import Override, ending_override
+from fedsim.core.shortcuts import ending_override
 from fedsim.core.vectors import Layout, clipping_factors
 from fedsim.optimizers import Optimizer, Schedule
 from fedsim.optimizers.base import Memory
 
 MAX_STEPS = 10**9
 """Largest number of steps in a task, and of examples in a mini-batch."""
-
-PLANNING_METHODS = (
-    "check", "batches_per_epoch", "local_steps", "examples", "rate", "gradients_per_step", "extra_gradients"
-)  # fmt: skip
-"""Methods of a local rule that determine, before the training, how long a task takes."""
-
-TRAINING_METHODS = (
-    "run", "origin", "begin", "make_steps", "one_step", "direction", "client_loss", "apply_gradient", "finish"
-)  # fmt: skip
-"""Methods of a local rule that compute with parameters and gradients."""
 
 OPTIMIZER_PREFIX = "optimizer_"
 """Prefix of the names in a client's state that belong to the memory of its optimizer."""
@@ -148,22 +138,7 @@ class LocalSGD(Overridable, Recorded):
     """True if :meth:`as_correction` must not be used, because no trial has found it to agree with :meth:`direction`."""
 
     def __post_init__(self) -> None:
-        # In a subclass, `lr = 0.5` without a type creates a class attribute, but the dataclass still sets `self.lr` to
-        # the old default. A property with a setter (`__set__`) does have an effect.
-        for each in fields(self):
-            value = getattr_static(type(self), each.name, each.default)
-            # In a class that was sent to another process, the two are equal copies.
-            is_equal = isinstance(value, (int, float, str, tuple)) and value == each.default
-            if value is each.default or is_equal:
-                continue
-            if each.name == "drop_last":  # subclasses had this name before it was a setting
-                self.drop_last = self.drop_last or value is True
-            elif each.init and not hasattr(value, "__set__"):
-                name = type(self).__name__
-                raise ConfigError(
-                    f"{name}.{each.name}={value}: has no effect without a type; write {each.name}: {each.type} = "
-                    f"{value} and @dataclass above class {name}, or pass {each.name}={value} to the constructor"
-                )
+        check_class_attributes(self)
         self.lr = check_per_client("lr", self.lr, minimum=0)
         self.batch_size = check_optional_int("batch_size", self.batch_size, minimum=1, maximum=MAX_STEPS)
         if _is_list(self.epochs):
@@ -373,7 +348,7 @@ class LocalSGD(Overridable, Recorded):
         end = None
         if self.uses_sgd and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
             end = ctx.descend_all(x, self._terms())
-        elif self.uses_sgd and not self._fedsim_follows_direction and override_of_steps(self) is None:
+        elif self.uses_sgd and not self._fedsim_follows_direction and override_of_steps(self, LocalSGD) is None:
             end = self._fedsim_corrected_steps(ctx, x)
         if end is not None:
             return end
@@ -521,27 +496,9 @@ class LocalSGD(Overridable, Recorded):
             ConfigError: if ``local`` overrides one of the ``replaced_methods``, or has an attribute with the same name
                 as one that this class adds.
         """
-        local = local if local is not None else LocalSGD()
-        kind = type(local)
-        target = f"local._target_={kind.__module__}.{kind.__qualname__}"
-        for name in cls.replaced_methods:
-            if local.redefines(LocalSGD, name):
-                raise ConfigError(f"{target}: overrides {name}, which this strategy replaces; take local=sgd")
-        # `copy` and `pickle` add names such as __slotnames__ to the classes of the objects that they copy.
-        added_names = {name for name in set(dir(cls)) - set(dir(LocalSGD)) if not name.startswith("__")}
-        # No rule calls a deprecated alias on itself, so an alias may hide an attribute of `local`.
-        aliases = {name for name in added_names if _is_alias(getattr(cls, name))}
-        # The corrections of both rules are applied, one after the other.
-        clashes = [name for name in sorted(added_names - aliases - {"corrected_by"}) if hasattr(local, name)]
-        # A function that was assigned to the object `local` would hide the method of this class.
-        clashes += [name for name in (*TRAINING_METHODS, *PLANNING_METHODS) if name in vars(local)]
-        if clashes:
-            raise ConfigError(f"{target}: defines {clashes[0]}, as this strategy does; take local=sgd")
-        rule: Rule = _empty_rule(cls, kind)
-        # The settings of `local` replace the defaults of this class.
-        defaults = {each.name: each.default for each in fields(cls)}
-        vars(rule).update(defaults | vars(local) | settings)
-        rule.__post_init__()
+        from fedsim.client.wrapping import wrapped  # only some strategies need it
+
+        rule: Rule = wrapped(cls, local if local is not None else LocalSGD(), settings, LocalSGD)
         return rule
 
     def replace(self: Rule, **changes: Any) -> Rule:
@@ -648,12 +605,7 @@ class LocalSGD(Overridable, Recorded):
 
         If a user has written any of it, the trainer seeds the global random generators for each task.
         """
-        namespaces = [vars(self), *(vars(kind) for kind in type(self).__mro__)]
-        methods = (*TRAINING_METHODS, "corrected_by")
-        functions: list[object] = [self.optimizer]
-        for names in namespaces:
-            functions += [names[method] for method in methods if method in names]
-        return functions
+        return [self.optimizer, *training_methods_of(self)]
 
 
 def rate_of_client(rule: LocalSGD, client: int, round: int) -> float:
@@ -668,59 +620,6 @@ def _rates_differ(because: str) -> ConfigError:
     return ConfigError(f"local.lr: must be one number for all clients, {because}")
 
 
-def override_of_steps(rule: LocalSGD) -> Override | None:
-    """Return a method that the steps of a rule call and its ``as_correction`` does not describe; None without any."""
-    owner = next(each for each in type(rule).__mro__ if "as_correction" in vars(each))
-    if "direction" not in vars(owner) and not is_fedsim(owner.__module__):
-        return Override(owner, "as_correction")
-    declaring = [each for each in owner.__mro__ if "as_correction" in vars(each)]
-    related = owner.__mro__
-    if hasattr(owner, "corrected_by") and is_fedsim(owner.__module__):
-        related = type(rule).__mro__  # the direction of an included rule follows from its `corrected_by`
-    declaring += [each for each in related if "corrected_by" in vars(each) and is_fedsim(each.__module__)]
-    # Any method that a declaring class adds or inherits may be part of its direction.
-    return (
-        ending_override(rule, ("one_step", "apply_gradient", "client_loss"), described=[LocalSGD])
-        or ending_override(rule, {"direction", "as_correction"} | _added_methods(declaring), described=declaring)
-        or ending_override(rule, _added_methods(owner.__mro__), described=owner.__mro__)
-    )
-
-
-def has_users_correction(rule: LocalSGD) -> bool:
-    """Return whether compiled steps would follow a user's formula, which may differ from her ``direction``."""
-    return ending_override(rule, ("as_correction", "corrected_by")) is not None and override_of_steps(rule) is None
-
-
-@cache
-def _combined(outer: Any, inner: Any) -> Any:
-    """Return a subclass of both rules, in which ``super()`` in a method of ``outer`` calls the method of ``inner``."""
-
-    def reduce(rule: LocalSGD) -> tuple[Any, ...]:
-        """Tell ``pickle`` and ``copy`` how to create the rule, because they cannot find this class by its name."""
-        return _empty_rule, (outer, inner), vars(rule)
-
-    members = {
-        "__module__": inner.__module__,
-        "__qualname__": inner.__qualname__,
-        "__dataclass_fields__": {**outer.__dataclass_fields__, **inner.__dataclass_fields__},
-        "__reduce__": reduce,
-    }
-    return type(inner.__name__, (outer, inner), members)
-
-
-def _empty_rule(outer: type[Rule], inner: type[LocalSGD]) -> Rule:
-    """Return a rule without settings: an object of both classes combined, or of ``outer`` if ``inner`` is LocalSGD."""
-    combined: Any = _combined  # without a type, because mypy does not take dataclasses for hashable
-    kind = outer if inner is LocalSGD else combined(outer, inner)
-    rule: Rule = kind.__new__(kind)
-    return rule
-
-
-def _is_alias(member: object) -> bool:
-    module = getattr(member, "__module__", "")
-    return str(module).startswith("fedsim.legacy.")
-
-
 def _is_list(setting: Any) -> TypeGuard[Sequence[Any]]:
     return hasattr(setting, "__len__") and not isinstance(setting, str)
 
@@ -731,13 +630,3 @@ def _per_client(setting: float | list[float] | list[int], clients: NDArray[np.in
     if values.ndim:
         return values[clients]
     return np.full(len(clients), values)
-
-
-def _added_methods(classes: Sequence[type]) -> set[str]:
-    """Return the names of the methods, also static ones, that classes define and :class:`LocalSGD` lacks."""
-    known = {*dir(LocalSGD), "corrected_by"}  # both forms of a step follow an override of this one
-    added = set()
-    for each in classes:
-        members = vars(each)
-        added |= {name for name in members.keys() - known if isroutine(members[name])}
-    return added

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fedsim.client import LocalSGD
-from fedsim.client.sgd import override_of_steps
+from fedsim.client.overrides import override_of_steps
 from fedsim.local_rules.corrected import CorrectedSGD
 from fedsim.local_rules.sam import SAM
 from fedsim.optimizers import AdamW
@@ -35,7 +35,7 @@ def terms_of(rules: Iterable[LocalSGD]) -> set[str]:
 def _own_code(rule: LocalSGD) -> set[str]:
     if not rule.redefines(LocalSGD, *_STEP_METHODS):
         return set()
-    if override_of_steps(rule) is None and not rule.redefines(LocalSGD, "run", "make_steps"):
+    if override_of_steps(rule, LocalSGD) is None and not rule.redefines(LocalSGD, "run", "make_steps"):
         return {"sam" if isinstance(rule, SAM) and rule.rho else "correction"}
     methods = {*_STEP_METHODS, "corrected_by"}
     classes = [each for each in type(rule).__mro__ if each not in CorrectedSGD.__mro__ and vars(each).keys() & methods]

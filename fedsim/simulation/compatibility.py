@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
-from fedsim.client.sgd import TRAINING_METHODS
+from fedsim.client.overrides import TRAINING_METHODS
 from fedsim.communication.privacy import GaussianNoise
 from fedsim.core.errors import ConfigError
 from fedsim.local_rules import FedRep, PersonalModel

@@ -25,7 +25,7 @@ from fedsim.client.numbers import (
     unplanned,
     with_numbers,
 )
-from fedsim.client.sgd import PLANNING_METHODS
+from fedsim.client.overrides import PLANNING_METHODS
 from fedsim.core.arguments import own_attributes
 from fedsim.core.descriptions import SCALARS, dotted_name
 from fedsim.core.errors import ConfigError

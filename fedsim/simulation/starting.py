@@ -15,7 +15,8 @@ import numpy as np
 from torch import Tensor
 
 from fedsim.client import LocalSGD, PlannedTask, TensorSpec
-from fedsim.client.sgd import PLANNING_METHODS, TRAINING_METHODS, rate_of_client
+from fedsim.client.overrides import PLANNING_METHODS, TRAINING_METHODS
+from fedsim.client.sgd import rate_of_client
 from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError

@@ -36,7 +36,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.client.numbers import Numbers, unplanned, with_numbers
-from fedsim.client.sgd import TRAINING_METHODS, has_users_correction
+from fedsim.client.overrides import TRAINING_METHODS, has_users_correction
 from fedsim.core.device_copies import Uploads
 from fedsim.core.errors import ConfigError, TaskError, error_text, warn_once
 from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
@@ -483,7 +483,7 @@ class GroupTrainer(Trainer):
     def _compare_forms(self, info: RuleInfo, task: TaskInput) -> None:
         """Let a user's rule follow its ``direction``, unless its compiled steps give the same result in a trial."""
         info.is_compared, rule = True, info.rule
-        if rule._fedsim_follows_direction or not has_users_correction(rule):
+        if rule._fedsim_follows_direction or not has_users_correction(rule, LocalSGD):
             return
         if (client := self._largest_compiled_client(rule)) is None:
             return

@@ -19,7 +19,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.client.sgd import has_users_correction
+from fedsim.client.overrides import has_users_correction
 from fedsim.communication import Channel
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.configuration.assemble import Assembly
@@ -213,7 +213,9 @@ def _build_learner(
         jobs = copy.deepcopy(private_jobs(*arguments, is_secret=True, is_earlier=is_earlier))
     for rule in jobs.values():
         rule.prepare(problem)
-        rule._fedsim_follows_direction = has_users_correction(rule)  # each task's process would repeat the trial
+        rule._fedsim_follows_direction = has_users_correction(
+            rule, LocalSGD
+        )  # each task's process would repeat the trial
     channel = assembly.channel(problem.layout, randomness)
     channel.poison(problem)  # a simulated attack may change the examples of its clients
     if channel.clients_add_noise and channel.accountant is not None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from fedsim.client.sgd import override_of_steps
+from fedsim.client import LocalSGD
+from fedsim.client.overrides import override_of_steps
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes, may_sum, override_of_sums
 from fedsim.strategy import Peers
@@ -27,7 +28,7 @@ def lost_shortcuts(sim: Simulation) -> Iterator[str]:
             f"({2 * sim.clients * size / 1e6:.0f} MB in all). To save them, delete this method; an observer can log"
         )
     rules = (rule for rule in strategy.jobs.values() if rule.uses_sgd and rule._private is None and sim.layout.size)
-    for found in dict.fromkeys(map(override_of_steps, rules)):
+    for found in dict.fromkeys(override_of_steps(rule, LocalSGD) for rule in rules):
         if found is not None and found.is_users:
             yield (
                 f"{found} switches off compiled local steps, which are several times as fast for small models. If a "
