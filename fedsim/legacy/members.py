@@ -238,6 +238,13 @@ def _extend_labelled(cls: Any) -> None:
     cls.reads_as_0_2, cls.splits_as_0_3 = _reading_switch("TablesOf02"), _reading_switch("SplitsOf03")
 
 
+def _extend_strategy(cls: Any) -> None:
+    def time_in_place_of_rounds(self: Any, fed: Any) -> Any:
+        return import_module("fedsim.strategy.base").suggested_time_limit(fed)
+
+    cls._time_in_place_of_rounds = time_in_place_of_rounds  # users' copies of AFA and FedCompass up to 0.7.0 call it
+
+
 def _extend_fedcompass(cls: Any) -> None:
     """Add the defaults that the class had up to 0.7.0. Old checkpoints get them from the constructor."""
     cls.staleness_at = "arrival"
@@ -253,6 +260,7 @@ SPECIAL: dict[str, Callable[[Any], None]] = {
     "local_rules.SAM": _extend_sam,
     "problems.labelled.LabelledProblem": _extend_labelled,
     "strategy.Round": _extend_round,
+    "strategy.Strategy": _extend_strategy,
 }
 """Changes that no row of the table can describe, by class."""
 

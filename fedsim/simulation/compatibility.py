@@ -22,7 +22,7 @@ from fedsim.problems.sharing import Sharing
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.program import ServerProgram
 from fedsim.strategy import Peers, Strategy
-from fedsim.strategy.base import undeclared_override
+from fedsim.strategy.overrides import undeclared_override
 
 
 class Conflict(NamedTuple):
@@ -300,7 +300,7 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             lambda run: (
                 run.noise_by("server")
                 and not run.strategy.uses_aggregator()
-                and bool(undeclared_override(run.strategy))
+                and bool(undeclared_override(run.strategy, Strategy))
             ),
             "privacy.noise_by=server: self.aggregator adds the noise; if {strategy} uses the updates only through it, "
             "declare calls_aggregator = True in its class, or else use noise_by=client",

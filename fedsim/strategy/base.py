@@ -18,8 +18,8 @@ from fedsim.core.checks import check_int
 from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import Overridable
-from fedsim.core.shortcuts import Override, ending_override
 from fedsim.federation import Federation, Reply, Task, Timer
+from fedsim.strategy.overrides import override_of_aggregation, undeclared_override
 
 Integers = NDArray[np.int64]
 """Ids of ``k`` clients, or a whole number for each of them, ``[k]``."""
@@ -124,14 +124,14 @@ class Strategy(Overridable, Recorded):
         if aggregator is not None and not isinstance(aggregator, Mean):
             raise ConfigError(f"aggregator={aggregator!r}: must be a Mean object")
         self.aggregator = copy.deepcopy(aggregator) if aggregator is not None else Mean()
-        if type(self.aggregator) is not Mean and not self.uses_aggregator() and not undeclared_override(self):
+        if type(self.aggregator) is not Mean and not self.uses_aggregator() and not undeclared_override(self, Strategy):
             name = type(self).__name__
             rule = type(self.aggregator).__name__
             raise ConfigError(f"aggregator={rule}: {name} {self.no_aggregator_reason}; use the mean")
 
     def uses_aggregator(self) -> bool:
         """Return whether the strategy declares that it combines updates by ``self.aggregator``."""
-        return bool(type(self).calls_aggregator) and _override_of_aggregation(self) is None
+        return bool(type(self).calls_aggregator) and override_of_aggregation(self) is None
 
     @property
     def publishes_noise_alone(self) -> bool:
@@ -360,9 +360,6 @@ class Strategy(Overridable, Recorded):
         """
         return None
 
-    def _time_in_place_of_rounds(self, fed: Federation) -> str | None:
-        return suggested_time_limit(fed)  # users' copies of AFA and FedCompass up to 0.7.0 call this
-
     def own_models(self, fed: Federation) -> Mapping[int, Tensor]:
         """Return the personal model ``[d]`` of each client that has one, by client id, for evaluations.
 
@@ -395,19 +392,3 @@ def stated_allowance(strategy: Strategy, fed: Federation) -> Allowance | None:
     if not isinstance(allowed, Allowance):
         allowed = Allowance(allowed)
     return allowed._replace(clients=check_int(f"{type(strategy).__name__}.allowed_concurrency()", allowed.clients))
-
-
-def undeclared_override(strategy: Strategy) -> Override | None:
-    """Return a user's method that may call the aggregator without declaring it; None if a base class rules that out."""
-    found = _override_of_aggregation(strategy)
-    if found is None or not found.is_users:
-        return None
-    stating = next(each for each in type(strategy).__mro__ if "calls_aggregator" in vars(each))
-    if strategy.calls_aggregator or stating is Strategy:
-        return found
-    return None
-
-
-def _override_of_aggregation(strategy: Strategy) -> Override | None:
-    methods = "aggregate", "on_reply"
-    return ending_override(type(strategy), methods, "calls_aggregator", described=(), covers_bases=True)
