@@ -51,7 +51,7 @@ NAMES = {
     "Problem": "add_metric better change_examples computed_by computing_objects convex_bound counters "
     "data_depends_on_seed data_sha256 example_losses gradient_at loaded_module metric_directions pooled_statistics "
     "read_model remarks require_example_losses run_randomness saved_tensors sharing stackable_module state_dict "
-    "to_device with_layers _data_of_base _details_for_simulator _differs_from _evaluate_with _for_thread "
+    "to_device with_layers _details_for_simulator _differs_from _evaluate_with _for_thread "
     "_gradient_parts _keeping_features _thread_use",
     "Round": "partial_work sampling",
     "Strategy": "adds_noise aggregator all_clients_participate calls_aggregator clients_compute_model has_server "

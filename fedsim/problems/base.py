@@ -15,10 +15,11 @@ from torch import Tensor, nn
 from fedsim.client.context import ConvexBound, ExampleChange
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
-from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.introspection import Overridable, is_fedsim
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.vectors import Layout, read_tensors, same_values
+from fedsim.problems.own_data import default_data_sha256, reset_data_declarations
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import UNTRAINED, Sharing, warn_of_untrained
 
@@ -98,19 +99,7 @@ class Problem(Overridable, Recorded, ABC):
     def __init_subclass__(cls, **more: Any) -> None:
         """Reset what a base class states about its data, if a user's subclass, or a mixin, prepares other data."""
         super().__init_subclass__(**more)
-        if is_fedsim(cls.__module__):
-            return
-        since_prepare: set[str] = set()
-        for each in cls.__mro__:
-            since_prepare |= vars(each).keys()
-            if "prepare" in since_prepare:
-                break
-        if is_fedsim(each.__module__):
-            return
-        if "data_sha256" not in since_prepare and cls.data_sha256 is not Problem.data_sha256:
-            cls._base_data = cls.data_sha256, cls.data_depends_on_seed  # type: ignore[attr-defined]
-        for name in {"data_depends_on_seed", "data_sha256"} - since_prepare:
-            setattr(cls, name, vars(Problem)[name])
+        reset_data_declarations(cls, Problem)
 
     @abstractmethod
     def prepare(self, clients: int, randomness: Randomness) -> None:
@@ -295,35 +284,7 @@ class Problem(Overridable, Recorded, ABC):
         By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
         computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
         """
-        from fedsim.data.hashing import _sha256_without, content_sha256
-
-        base = self._data_of_base()
-        if base is None:
-            return content_sha256(self)
-        # A model is no data, and differs in a resumed run: in the numbers of its hooks, and in what the run recorded.
-        module = self.loaded_module(self.initial())
-        model = [getattr(self, "model", None)]
-        if module is not None:
-            model.extend(module.modules())
-        try:
-            return _sha256_without(self, model)
-        except Exception as error:  # such as for a sparse tensor
-            warn_once(
-                f"problem: the attributes of {type(self).__name__} cannot be hashed ({error_text(error)}), so changes "
-                "of the data in its prepare are not noticed; give it a method data_sha256"
-            )
-            return base[0]
-
-    def _data_of_base(self) -> tuple[str, bool] | None:
-        """The hash of the data as a base class has prepared them, and whether they depend on the seed.
-
-        None unless a subclass with its own ``prepare`` has lost the :meth:`data_sha256` of this base class.
-        """
-        base = getattr(type(self), "_base_data", None)
-        if not base or type(self).data_sha256 is not Problem.data_sha256:
-            return None
-        data_sha256, depends_on_seed = base
-        return data_sha256(self), depends_on_seed
+        return default_data_sha256(self, Problem)
 
     def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
         """Metrics of one parameter vector on the held-out examples of each client, such as ``loss, accuracy``.

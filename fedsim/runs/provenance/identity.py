@@ -36,6 +36,7 @@ from fedsim.legacy.hashes import without_later_groups, without_later_settings
 from fedsim.legacy.migrations import FORMAT
 from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
+from fedsim.problems.own_data import data_of_base
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import implied_settings
@@ -157,7 +158,7 @@ def initial_identity(problem: Problem, model: Tensor) -> dict[str, str]:
 def data_identity(problem: Problem) -> dict[str, Any]:
     """Return the hash of a prepared problem's data, whether the data depend on the seed, and the names of classes."""
     class_names = problem.label_names if isinstance(problem, LabelledProblem) else None
-    base = problem._data_of_base()
+    base = data_of_base(problem, Problem)
     return {
         "data_sha256": problem.data_sha256(),
         "data_depends_on_seed": problem.data_depends_on_seed,
