@@ -536,6 +536,7 @@ _EIGHTH = (
 _NINTH = (
     ("sweeps.member_process", "sweeps.run_process"),
     ("sweeps.run_process", "sweeps.run_output", "_PipeStream"),
+    ("simulation.engine", "simulation.checkpoints", "SAVED"),
     ("client.sgd", "client.overrides", "PLANNING_METHODS TRAINING_METHODS"),
     ("client.sgd", "client.wrapping", "_empty_rule"),
     ("sweeps.processes", "retired.sockets", "LONGEST_FOLDER SOCKET_FOLDERS"),

@@ -2,8 +2,9 @@
 
 Both are the class :class:`Simulation`. The states of tasks, messages between clients and evaluations have their own
 classes, which it calls: :class:`~fedsim.simulation.lifecycle.Lifecycle`, :class:`~fedsim.simulation.links.Links` and
-:class:`~fedsim.simulation.evaluation.Evaluation`. Optional totals, such as energy and privacy, are
-:mod:`~fedsim.simulation.accounts`.
+:class:`~fedsim.simulation.evaluation.Evaluation`. It inherits its model, clock and counters from
+:mod:`~fedsim.simulation.state`, optional totals such as energy and privacy from :mod:`~fedsim.simulation.accounts`, and
+``snapshot`` and ``restore`` from :mod:`~fedsim.simulation.checkpoints`.
 
 The clock moves from one *instant* to the next. An instant consists of all events of the same virtual time, and has
 these steps:
@@ -37,9 +38,8 @@ from fedsim.communication import Channel
 from fedsim.core.budget import MemoryBudget
 from fedsim.core.checks import suggest
 from fedsim.core.costs import optional_costs
-from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, EventQueue, Phase, to_ns
-from fedsim.core.introspection import attributes_of
 from fedsim.core.process import rare_garbage_collection
 from fedsim.core.randomness import Draw, Randomness, needs_seeding, seeded
 from fedsim.core.stopwatch import Stopwatch
@@ -50,7 +50,8 @@ from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, prepare_rule
 from fedsim.problems.sharing import PRIVATE
-from fedsim.simulation.accounts import Account, AccountedRun, Accounts
+from fedsim.simulation.accounts import Account, Accounts
+from fedsim.simulation.checkpoints import RestorableRun
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.evaluation import Evaluation
@@ -73,22 +74,14 @@ from fedsim.strategy import Peers, Strategy, Synchronous
 from fedsim.strategy.peers import remedy_for_stall
 
 if TYPE_CHECKING:
-    import pyarrow as pa
-
     from fedsim.simulation.slots import RoundSlots
 
 MAXIMUM_IDLE_CHANGES = 20_000
 """After this many changes of availability without any other event, a run ends with an error, because it may never reach
 its limits."""
 
-SAVED = (
-    "current", "updates", "samples_done", "staleness_sum", "stopped", "warnings", "picks", "trains_from", "_version",
-    "_idle_changes",
-)  # fmt: skip
-"""Attributes of a simulation that checkpoints contain, besides those of its parts."""
 
-
-class Simulation(AccountedRun):
+class Simulation(RestorableRun):
     """One run of a strategy.
 
     Args:
@@ -811,8 +804,8 @@ class Simulation(AccountedRun):
             call(self)
         self.check_limits(round)
 
+    @override
     def check_limits(self, round: int) -> None:
-        """Stop the run if it has reached a limit other than ``time_limit``; ``round`` is the present one."""
         limits = self.limits
         why = None
         if limits.target is not None and self.evaluation.reached(limits.target):
@@ -861,94 +854,9 @@ class Simulation(AccountedRun):
         """Return the columns of ``clients.parquet`` that describe the clients' examples."""
         return self.problem.client_table()
 
-    # ---- checkpoints -----------------------------------------------------------------------------------
-
     def limit_memory(self, budget: MemoryBudget) -> None:
         """Keep the state of clients within a budget from now on; called before the run is started or restored."""
         self.tasks.client_states.budget = self.channel.budget = budget
-
-    def snapshot(self) -> dict[str, Any]:
-        """Return the state between two instants for :meth:`restore`. Its objects are shared with the run, not copied.
-
-        Of the device models, only the availability is saved. The others do not change during a run, and are drawn again
-        from the seed. Random numbers have no state.
-        """
-        return {
-            **{name: getattr(self, name) for name in SAVED},
-            "queue": self.queue.snapshot(),
-            "tasks": self.tasks.snapshot(),
-            "links": self.links.snapshot(),
-            "channel": self.channel.snapshot(),
-            "evaluation": self.evaluation.snapshot(),
-            "statistics": self._statistics.snapshot(),
-            **self.accounts.snapshot(),
-            "accepted": self.accepted,
-            "special_cases": sorted(self.special_cases),
-            "read_round_limit": self.read_round_limit,
-            "private_names": self._private_names(),
-            "strategy": attributes_of(self.strategy),
-            "selection": attributes_of(self.selection),
-            "availability": attributes_of(self.system.availability),
-        }
-
-    def restore(self, snapshot: dict[str, Any], events: list[pa.Table], links: list[pa.Table]) -> None:
-        """Load a state returned by :meth:`snapshot`; :meth:`run` continues from there.
-
-        Args:
-            snapshot: the state of a run with the same strategy, problem and devices.
-            events: the first rows of ``events``, read from disk.
-            links: the rows of ``links``, read from disk.
-
-        Raises:
-            ConfigError: if the clients of that run have kept other layers.
-        """
-        self._check_head(snapshot["private_names"])
-        for name in SAVED:
-            setattr(self, name, snapshot[name])
-        self.accepted = snapshot["accepted"]
-        self.special_cases = set(snapshot.get("special_cases", ()))
-        self.read_round_limit = snapshot.get("read_round_limit", True)
-        self.queue.restore(snapshot["queue"])
-        self.tasks.restore(snapshot["tasks"], events)
-        self.links.restore(snapshot["links"], links)
-        self.channel.restore(snapshot["channel"])
-        budget = self.tasks.client_states.budget
-        if budget is not None:  # the run may have had none before
-            channel = self.channel
-            for states in (self.tasks.client_states.stored, channel.feedback_vectors, channel.received_updates):
-                for state in states.values():
-                    state.update(budget.keep(state))
-        self.evaluation.restore(snapshot["evaluation"])
-        self._statistics.restore(snapshot["statistics"])
-        parts = {"strategy": self.strategy, "selection": self.selection, "availability": self.system.availability}
-        for saved, part in parts.items():
-            vars(part).clear()
-            for name, value in snapshot[saved].items():
-                object.__setattr__(part, name, value)
-        self._started = True
-        self._checks.after_restore(self)
-        self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("rule_changes"))
-        self.accounts.restore(self, snapshot)
-        if self.stopped in vars(self.limits):  # the run may have got other limits since
-            self.stopped = None
-            self.check_limits(self.round)
-        if self.limits.time_limit is not None and self.queue.now > to_ns(self.limits.time_limit):
-            self.stop("time_limit")
-
-    def _private_names(self) -> list[str]:
-        """Return the names of the parameters that clients keep, sorted."""
-        sharing = self.problem.sharing
-        if sharing is None:
-            return []
-        return sorted(sharing.private_parameters)
-
-    def _check_head(self, stored: list[str]) -> None:
-        """Reject a checkpoint with another head. It may have the same size, and would be put into the wrong layer."""
-        if getattr(self.problem, "private", None) == "head" and stored != self._private_names():
-            raise ConfigError(
-                f"problem.private=head: the clients of this run have kept {', '.join(stored)}, but the model's output "
-                f"is made by {', '.join(self._private_names())}; it cannot be resumed, start again with overwrite=true"
-            )
 
 
 def _read_only(array: NDArray[np.bool_]) -> NDArray[np.bool_]:
