@@ -333,8 +333,6 @@ class FedCompass(Strategy):
         self.first_steps = first_steps
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
         self.alpha = check_number("server_lr", server_lr, above=0)
-        if not hasattr(self, "server_lr"):  # a subclass may have its own
-            self.server_lr = self.alpha
         self.staleness_weight = StalenessWeight(staleness, staleness_a, staleness_b)
         self.stale_updates = check_choice("stale_updates", stale_updates, ("discount", "amplify"))
         self.normalise = check_bool("normalise", normalise)

@@ -246,8 +246,24 @@ def _extend_strategy(cls: Any) -> None:
 
 
 def _extend_fedcompass(cls: Any) -> None:
-    """Add the defaults that the class had up to 0.7.0. Old checkpoints get them from the constructor."""
-    cls.staleness_at = "arrival"
+    """Add the attribute ``server_lr``, which stored hashes cover, and the defaults that the class had up to 0.7.0.
+
+    ``server_lr`` cannot be another name of ``alpha``: a subclass may change either without the other.
+    """
+    from fedsim.core.arguments import Calls, accept  # it imports torch
+
+    constructor = cls.__init__.__wrapped__  # the wrapper for old arguments must stay outside, as it names its caller
+
+    @functools.wraps(constructor)
+    def construct(self: Any, *args: Any, **kwargs: Any) -> None:
+        with unseen:
+            constructor(self, *args, **kwargs)
+        if not hasattr(self, "server_lr"):  # a subclass may have its own
+            self.server_lr = self.alpha
+            accept(self, ["server_lr"], Calls.of(self))
+
+    cls.__init__ = _with_old_arguments(construct, "strategies.fedcompass.FedCompass")
+    cls.staleness_at = "arrival"  # old checkpoints get these from the constructor
     cls.late_updates = "all"
 
 
