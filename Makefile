@@ -63,10 +63,10 @@ run: install  ## nine methods with stragglers and non-IID data, ten seeds each; 
 quick: setup  ## the tests of the simulator's core and invariants, in about a minute
 	$(PYTEST) --dist worksteal -m "not slow and not repeats" $(QUICK)
 
-test: setup  ## the default tests, with a sample of each large matrix
+test: setup  ## the default tests: one of each feature, and a sample of each large matrix
 	$(PYTEST) --dist worksteal -m "not slow and not repeats"
 
-repeats: setup  ## further short tests, of code that `make test` already runs
+repeats: setup  ## the other short tests, which check results that `make test` does not
 	$(PYTEST) --dist worksteal -m "repeats and not slow"
 
 slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the wheel in an empty environment

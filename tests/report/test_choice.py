@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.written_runs import FEDAVG, FEDBUFF, groups_of, write_run
+from support.written_runs import FEDAVG, FEDBUFF, groups_of, made_up_run, write_run
 
 from fedsim import ConfigError, load
 from fedsim.cli.main import main
@@ -49,7 +49,6 @@ def test_the_mean_validation_value_over_seeds_decides(tmp_path: Path) -> None:
     assert chosen(candidates, Criterion("val_accuracy", larger_is_better=False))[0] == {"lr": 1}
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("best", "other", "side"),
     [(1, 2, "smaller"), (2, 1.5, "larger"), (0, 1, None), (True, False, None), ("a", "b", None), (5, None, None)],
@@ -130,3 +129,136 @@ def test_a_seed_that_only_one_rate_has_does_not_decide(sweep: Path) -> None:
         warnings[0]
         == "fedavg: the tried settings have different seeds, so only seeds 0, 1 count; run all with the same seeds"
     )
+
+
+@pytest.mark.parametrize(
+    ("by", "expected"),
+    [("final", 0.4), ("late", 0.4), ("best", 0.2), ("mean", (0.9 + 3 * 0.2 + 6 * 0.3) / 10), ("time", 2)],
+)
+def test_scores_of_a_falling_metric_with_gaps_and_uneven_times(by: str, expected: float) -> None:
+    run = made_up_run(val_loss=[0.9, None, 0.2, 0.3, 0.4], time=[1.0, 1.5, 2, 5, 11])
+    criterion = Criterion("val_loss", False, by, 0.3)
+    assert criterion.score(run) == criterion.loss([run, run]) == pytest.approx(expected)
+    assert math.isnan(criterion.score(made_up_run(loss=[1.0])))
+    assert criterion.loss([]) == math.inf
+
+
+def test_a_single_evaluation_is_its_own_mean_and_a_larger_score_is_a_smaller_loss() -> None:
+    runs = [made_up_run(val_accuracy=[each]) for each in (0.2, 0.6)]
+    assert Criterion("val_accuracy", True, "mean").loss(runs) == pytest.approx(-0.4)
+    assert Criterion("val_accuracy", True, "mean").score(made_up_run(val_accuracy=[0.2, 0.6])) == 0.2
+
+
+@pytest.mark.parametrize(
+    ("columns", "expected"),
+    [
+        ({"val_loss": [1, 50, 50]}, True),
+        ({"val_loss": [1, 1, 50]}, True),
+        ({"val_loss": [1, 50, 1]}, True),
+        ({"val_loss": [1, 50, 0.5]}, False),
+        ({"val_loss": [None, 1, 50]}, True),
+        ({"val_loss": [1, None, 1]}, False),
+        ({"nodes_val_loss": [1, 50, 50]}, True),
+        ({"personal_val_loss": [1, 50, 50], "client_val_loss": [1, 50, 50], "loss": [1, 50, 50]}, False),
+        ({"val_accuracy": [0.1, 0.1, math.nan]}, True),
+    ],
+)
+def test_only_the_validation_loss_of_the_global_model_shows_a_divergence(columns: dict, expected: bool) -> None:
+    assert FINAL.has_diverged(made_up_run(**{"val_accuracy": [0.1] * 3} | columns)) == expected
+
+
+def test_without_validation_data_the_column_itself_shows_a_divergence() -> None:
+    by_distance = Criterion("distance", False, "best")
+    assert by_distance.has_diverged(made_up_run(distance=[1, 50]))
+    assert not by_distance.has_diverged(made_up_run(distance=[1, 0.5], loss=[1, 50]))
+    assert by_distance.has_diverged(made_up_run(distance=[1, 1], summary={"outcomes": {"rejected": 2}}))
+
+
+def test_ties_go_to_the_final_value_and_then_to_numbers_before_names() -> None:
+    def tried(value: Any, end: float = 0.5) -> Candidate:
+        return Candidate({"x": value}, [made_up_run(val_accuracy=[0.1, 0.9, end])])
+
+    by_best = Criterion("val_accuracy", True, "best")
+    assert chosen([tried(1), tried(2, 0.6), tried(3)], by_best) == ({"x": 2}, [])
+    assert chosen([tried("b"), tried(None), tried(7)])[0] == {"x": 7}
+    assert chosen([tried("b"), tried("a"), Candidate({"x": 0}, [])])[0] == {"x": "a"}
+
+
+def test_a_metric_without_test_data_decides_itself() -> None:
+    convex = {"problem": {"_target_": "fedsim.problems.convex.Quadratic"}}
+    assert validation_column("loss", ["loss"], convex) == validation_column("loss", ["loss"], {}, True) == "loss"
+    assert validation_column("train_set_loss", ["train_set_loss"], {}) == "train_set_loss"
+    assert validation_column("mean_val_distance", ["mean_val_distance"], {}) == "mean_val_distance"
+    assert validation_column("best_nodes_distance", ["best_nodes_distance"], {}) == "best_nodes_distance"
+    with pytest.raises(ConfigError, match="metric=gap"):
+        validation_column("gap", ["loss"], convex)
+    with pytest.raises(ConfigError, match="client_validation"):
+        validation_column("personal_loss", ["personal_loss"], {})
+
+
+def test_a_criterion_takes_its_column_and_direction_from_the_runs() -> None:
+    runs = [made_up_run(accuracy=[0.1], val_accuracy=[0.1], loss=[1.0], val_loss=[1.0])]
+    assert criterion_for(runs, "late", None, None, None, print) == Criterion("val_accuracy", True, "late", None, 1)
+    by_time = criterion_for(runs, "time", "loss", "larger", 2, print, 3)
+    assert (by_time, str(by_time)) == (Criterion("val_loss", True, "time", 2, 3), "seconds to val_loss 2")
+    for known in (
+        {"manifest": {"known_solution": True}},
+        {"config": {"problem": {"_target_": "fedsim.problems.convex"}}},
+    ):
+        assert criterion_for([made_up_run(loss=[1.0], **known)], "best", None, None, None, print).column == "loss"
+    for by, level, message in (("time", None, "needs a target"), ("luck", None, "by=luck"), ("time", 75, "target=75")):
+        with pytest.raises(ConfigError, match=message):
+            criterion_for(runs, by, None, None, level, print)
+
+
+def group_of(end: float, seeds: Any = (0,), finished: bool = True, **config: Any) -> list:
+    config = {"strategy": FEDAVG, **config}
+    return [made_up_run(val_accuracy=[0.1, end], seed=seed, finished=finished, config=config) for seed in seeds]
+
+
+def test_the_best_of_each_method_is_kept_with_the_values_that_it_has_varied() -> None:
+    groups = {
+        "avg, a": group_of(0.5, local={"lr": 1, "steps": 5}),
+        "avg, b": group_of(0.6, local={"lr": 2, "steps": 5}),
+        "avg, b, unfinished": group_of(0.9, (1,), finished=False, local={"lr": 2, "steps": 5}),
+        "avg, c, unfinished": group_of(0.9, finished=False, local={"lr": 3, "steps": 5}),
+        "buff": group_of(0.1, strategy=FEDBUFF, local={"lr": 1, "steps": 9}),
+    }
+    kept, choices = keep_best(dict(reversed(groups.items())), ["local.lr", "local.steps"], FINAL, lambda _: None)
+    assert kept == {label: groups[label] for label in ("buff", "avg, b")}
+    assert list(choices) == ["avg"]
+    found = [(each.values, len(each.runs), each.failed) for each in choices["avg"].candidates]
+    assert found == [({"local.lr": 3}, 0, 1), ({"local.lr": 2}, 1, 0), ({"local.lr": 1}, 1, 0)]
+
+
+def test_settings_without_a_common_seed_count_with_all_of_theirs() -> None:
+    groups = {"a": group_of(0.5, server={"_target_": "A"}), "b": group_of(0.6, (1, 2), server={"_target_": "B"})}
+    warnings: list[str] = []
+    kept, choices = keep_best(groups, ["server"], FINAL, warnings.append)
+    assert (list(kept), choices["runs"].best) == (["b"], Candidate({"server": "B"}, groups["b"]))
+    assert "the choice may be chance" in warnings[0]
+    groups["b"] = group_of(0.6, server={"_target_": "B"})
+    keep_best(groups, ["server"], FINAL, warnings.append)
+    assert len(warnings) == 1
+
+
+def test_there_is_no_best_of_a_constant_setting_or_of_unfinished_runs() -> None:
+    groups = {str(lr): group_of(0.5, finished=False, local={"lr": lr}) for lr in (1, 2)}
+    with pytest.raises(ConfigError, match=r"best=local\.rl: .*did you mean 'local\.lr'"):
+        keep_best(groups, ["local.rl"], FINAL, print)
+    with pytest.raises(ConfigError, match="every value has an unfinished run"):
+        keep_best(groups, ["local.lr"], FINAL, print)
+
+
+@pytest.mark.parametrize(
+    ("by", "stopped", "warns"),
+    [("final", "rounds", False), ("mean", "rounds", True), ("time", "rounds", True), ("final", "time_limit", True),
+     ("final", "joules", True)],
+)  # fmt: skip
+def test_a_free_larger_batch_is_named_if_time_decides(by: str, stopped: str, warns: bool) -> None:
+    def tried(size: int) -> Candidate:
+        about = {"config": {"strategy": FEDAVG, "local": {"batch_size": size}}, "summary": {"stopped": stopped}}
+        return Candidate({"size": str(size)}, [made_up_run(val_accuracy=[0.1, 0.9], **about)])
+
+    _, warnings = chosen([tried(8), tried(64)], Criterion("val_accuracy", True, by, 0.5))
+    assert ["a step takes the same time" in line for line in warnings] == [True] * warns

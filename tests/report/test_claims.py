@@ -5,15 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from scipy import stats
-from support.written_runs import write_run
+from support.written_runs import made_up_run, write_run
 
 from fedsim.core.errors import ConfigError
-from fedsim.report.claims import claim_results
+from fedsim.report.claims import ClaimResult, claim_results, with_disagreements
 from fedsim.report.making import report_of_cases
 from fedsim.runs import load
 from fedsim.runs.grouping.cases import Case, Claim
 from fedsim.runs.grouping.paired import Value
 from fedsim.runs.grouping.planned import judge
+from fedsim.runs.grouping.ranking import Ranking
 from fedsim.studies.file import read_study
 
 CLAIM = {"text": "Faster", "method": "A", "against": "B", "by": "time"}
@@ -137,7 +138,6 @@ def test_a_report_from_python_draws_the_figure_that_its_study_states(tmp_path):
     assert ax.get_ylim() == (0.2, 0.6)
 
 
-@pytest.mark.repeats
 def test_claims_share_their_level_and_need_all_their_comparisons(tmp_path):
     def run(label, seed, value):
         return load(
@@ -156,3 +156,103 @@ def test_claims_share_their_level_and_need_all_their_comparisons(tmp_path):
     found = results(["far"], ["far", "near"], ["far", "above"])
     assert [each.outcome for each in found] == ["confirmed", "undecided", "contradicted"]
     assert found[1].comparisons[1].judgement.effect[1:3] == pytest.approx(near.confidence_interval(1 - 0.05 / 3))
+
+
+def finals(*values, metric="accuracy", **more):
+    return [made_up_run(seed=seed, **{metric: [each] * 2}, **more) for seed, each in enumerate(values)]
+
+
+def planned(ours, theirs, by="final", **case):
+    (result,) = claim_results([Case(groups={"A": ours, "B": theirs}, claims=[Claim("", "A", ["B"], by)], **case)])
+    return result.comparisons[0]
+
+
+@pytest.mark.parametrize(
+    ("metric", "better", "outcome", "back"),
+    [("auc", None, "confirmed", np.array), ("auc", "smaller", "contradicted", np.negative),
+     ("distance", None, "contradicted", lambda ends: np.exp(np.negative(ends)))],
+)  # fmt: skip
+def test_a_claim_on_a_metric_follows_its_direction_and_scale(metric, better, outcome, back):
+    ours, theirs = [0.8, 0.82, 0.85], [0.5, 0.51, 0.52]
+    found = planned(finals(*ours, metric=metric), finals(*theirs, metric=metric), metric=metric, better=better)
+    scale = np.log if metric == "distance" else np.array
+    ends = sorted(back(stats.ttest_rel(scale(ours), scale(theirs)).confidence_interval()))
+    assert (found.judgement.outcome, found.judgement.effect[1:3]) == (outcome, pytest.approx(ends))
+    assert (found.case, found.against, found.by, found.flaws, found.is_share) == ("", "B", "final", {}, metric == "auc")
+
+
+def test_the_interval_of_a_claim_ends_at_the_range_of_its_metric_unless_it_is_open():
+    assert planned(finals(0.9, 0.7), finals(0.5, 0.6)).judgement.effect[1:3] == (-1, 1)
+    assert planned(finals(0.9, 0.7, 0.8), finals(0.5, 0.6)).judgement.effect[1:3] == (-1, np.inf)
+
+
+def test_a_claim_takes_its_own_measure_and_the_first_target_of_the_study():
+    curve = {"accuracy": [0.1, 0.6, 0.2, 0.6, 0.6, 0.9, 0.7], "time": [0.0, 1, 2, 3, 8, 9, 10]}
+    ours, theirs = [made_up_run(**curve)], [made_up_run(accuracy=[0.1] * 5 + [0.6] * 2)]
+    leads = {
+        by: planned(ours, theirs, by, targets=[0.5, 0.8], in_a_row=2).judgement.effect.value
+        for by in ("time", "rounds", "updates", "late", "final")
+    }
+    assert leads == pytest.approx({"time": 50 / 3, "rounds": 5 / 3, "updates": 5 / 3, "late": 0.2, "final": 0.1})
+    without = planned(ours, theirs, "time")  # the level that a report would choose does not count
+    assert (without.target.level, without.judgement.seeds, without.is_share) == (None, 0, False)
+
+
+@pytest.mark.parametrize(
+    ("last", "flaw"),
+    [
+        ({"finished": False}, "lacks the result of 1 of its runs"),
+        ({"accuracy": [0.9, np.inf]}, "lacks the result of 1 of its runs"),
+        ({"loss": [1.0, 1e9]}, "has diverged"),
+    ],
+)
+def test_a_method_with_a_lost_or_diverged_run_cannot_win_but_can_lose(last, flaw):
+    ours = [*finals(0.8, 0.82, 0.85), made_up_run(**{"seed": 3, "accuracy": [0.9, 0.9]} | last)]
+    low, high = finals(0.1, 0.11, 0.12, 0.13), finals(2.0, 2.01, 2.02, 2.03)
+    assert planned(ours, low).flaws == {"A": flaw}
+    outcomes = [planned(*each).judgement.outcome for each in ((ours, low), (low, ours), (high, ours))]
+    assert outcomes == ["undecided", "undecided", "confirmed"]
+
+
+def test_a_seed_counts_only_with_all_of_its_folds():
+    def folds(*values):
+        return [
+            made_up_run(seed=at // 2, summary={"fold": at % 2, "folds": 2}, accuracy=[each])
+            for at, each in enumerate(values)
+        ]
+
+    found = planned(folds(0.7, 0.9, 0.6, 0.8, 0.1), folds(0.5, 0.5, 0.5, 0.5, 0.5, 0.5))
+    assert (found.judgement.seeds, found.judgement.effect.value) == (2, pytest.approx(0.25))
+    assert found.flaws == {"A": "lacks the result of 1 of its runs"}
+
+
+def test_each_case_counts_as_a_comparison_even_if_it_has_no_runs():
+    claims = [Claim("", "A", ["B"], by, cases=["here", "lost"]) for by in ("final", "late")]
+    claims.append(Claim("", "B", ["A"], "final", cases=["here"]))  # the same pair again
+    cases = [Case("here", groups={"A": finals(0.5, 0.6)}, claims=claims), Case("other", groups={"A": finals(0.5)})]
+    here, lost = claim_results(cases)[0].comparisons
+    assert (here.case, lost.case, here.judgement.confidence) == ("here", "lost", 1 - 0.05 / 4)
+    assert here.flaws == {"B": "lacks the result of all of its runs"}
+    assert (lost.target, list(lost.flaws), lost.judgement.outcome) == (None, ["A", "B"], "undecided")
+
+
+@pytest.mark.parametrize(
+    ("rival", "measure", "changes", "why"),
+    [
+        ((0.1, 0.11, 0.12), "final", {}, "Holm's correction"),
+        ((0.9, 0.92, 0.94), "final", {}, "Holm's correction"),
+        ((0.1, 0.11, 0.12), "final", {"flaws": {"A": "has diverged"}}, "it does not rule out a win"),
+        ((0.1, 0.11, 0.12), "", {}, "it compares the late auc with other options"),
+        ((0.1, 0.9, 0.5), "final", {}, None),
+        ((0.1, 0.11, 0.12), "final", {"case": "unranked"}, None),
+    ],
+)
+def test_a_significant_ranking_beside_an_undecided_claim_is_explained(rival, measure, changes, why):
+    undecided = planned(finals(0.5, 0.6), finals(0.6, 0.5))._replace(remarks=["Earlier"], **changes)
+    samples = {k: dict(enumerate(map(Value, each))) for k, each in (("A", (0.5, 0.5, 0.5)), ("B", rival))}
+    result = ClaimResult(Claim("", "A", ["B"], "final"), [undecided])
+    (found,) = with_disagreements(
+        result, {"": (measure, Ranking(samples, "late auc", larger_is_better=True))}
+    ).comparisons
+    assert len(found.remarks) == 1 + bool(why)
+    assert not why or found.remarks[1].startswith(f"The general ranking finds a significant difference, because {why}")

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from scipy import stats
 
 from fedsim.data.folds import deal
 from fedsim.problems.row_groups import jackknife_parts
-from fedsim.report.site_statistics import Difference, Score, Spread, decide, difference, mean_difference, too_small
+from fedsim.report.site_statistics import (
+    Difference,
+    Gain,
+    Score,
+    Spread,
+    decide,
+    difference,
+    mean_difference,
+    too_small,
+)
 
 SITES, FOLDS = 8, 5
 
@@ -112,3 +123,115 @@ def test_an_interval_ends_at_the_largest_possible_gain() -> None:
 def test_only_a_small_site_that_hides_the_gain_is_left_out(units: int, variance: float, expected: list[int]) -> None:
     large = [Difference(gain, {}, 400, Spread(1e-4, 19)) for gain in (0.03, 0.05, 0.04)]
     assert too_small([None, Difference(-0.2, {}, units, Spread(variance, 5)), *large]) == expected
+
+
+def scores(*seeds, first=0):
+    """Each seed has a list of folds, and each fold a value, or a value and those without each part."""
+    return {
+        str(seed): {k: Score(*each) if isinstance(each, tuple) else Score(each) for k, each in enumerate(folds)}
+        for seed, folds in enumerate(seeds, first)
+    }
+
+
+def test_a_difference_takes_the_common_seeds_and_folds_or_else_any_pairing() -> None:
+    ours = scores([5, 7, 99], [8, 14, 99], [99, 99, 99])
+    found = difference(ours, scores([1, 1], [2, 4, 0]), 30, 0.25)
+    assert (found.value, found.by_seed, found.units, found.redrawn) == (6.5, {"0": 5, "1": 8}, 30, 0.25)
+    assert np.isnan(found.of_units.variance)
+    assert difference(ours, scores([2], first=1), 30).by_seed == {"1": 6}
+    assert difference(ours, scores([1], [2], first=7), 30).by_seed == {"0": 4, "1": 6}
+    assert difference(ours, {}, 30) is difference(ours, {"0": {5: Score(1)}}, 30) is None
+
+
+def test_the_spread_adds_that_of_the_seeds_by_satterthwaite_or_corrects_it_by_nadeau_and_bengio() -> None:
+    by_seed, of_units = {"0": 1.0, "1": 2.0, "2": 6.0}, Spread(0.5, 9)
+    of_mean = stats.sem([1, 2, 6]) ** 2
+    freedom = (0.5 + of_mean) ** 2 / (0.5**2 / 9 + of_mean**2 / 2)
+    assert Difference(3, by_seed, 50, of_units).spread == pytest.approx((0.5 + of_mean, freedom))
+    assert Difference(3, by_seed, 50, of_units, 0.25).spread == pytest.approx((7 * (1 / 3 + 0.25), 2))
+    assert Difference(3, {"0": 1, "1": 5}, 50, of_units, 0.25).spread == pytest.approx((8 * 0.75, 1))
+    assert Difference(3, {"0": 3}, 50, of_units).spread == of_units
+    assert np.isnan(Difference(3, {"0": 3}, 50, of_units, 0.25).spread.variance)
+    assert Difference(3, {"0": 3, "1": 3}, 50, Spread(0, 9)).spread == (0, np.inf)
+
+
+def of_units(*seeds):
+    zeros = [[(0, [0] * len(without)) for _, without in folds] for folds in seeds]
+    return difference(scores(*seeds), scores(*zeros), 50).of_units
+
+
+@pytest.mark.parametrize(
+    ("folds", "expected"),
+    [
+        ([(1, [0, 2])], (1, 1)),
+        ([(1, [0, 2, 0, 2])], (3, 3)),
+        # The squares are 0.9 x (81, 1, ..., 1), whose variance is 0.81 x 576.
+        ([(1, [10] + [0] * 9)], (81, 2 * 81**2 / (10 * 0.81 * 576))),
+        ([(1, [0, 2]), (5, [4, 6])], (2 * (1 + 1) / 4, 2)),
+        # The second fold drops out: 4 x 1/8, and (5 - 3)^2 / 2. The variance of these squares is 0.5625.
+        ([(1, [0, 2]), (5, [4, 6, np.nan])], (2 * 2.5, 2)),
+        ([(1, [np.nan, 1]), (2, [np.nan]), (6, [np.inf])], (2 * 14 / 6, 2)),
+        ([(1, [np.nan, 1]), (5, [5])], (2 * 2, 1)),
+        ([(1, [0, 2, np.nan])], (np.nan, np.inf)),
+        ([(1, [1])], (np.nan, np.inf)),
+        ([(1, [0, 2]), (5, [])], (np.nan, np.inf)),
+    ],
+)
+def test_the_jackknife_is_that_worked_by_hand(folds: list, expected: tuple) -> None:
+    assert of_units(folds) == pytest.approx(expected, nan_ok=True)
+
+
+def test_the_jackknife_averages_seeds_and_needs_equal_parts() -> None:
+    assert of_units([(1, [0, 2])], [(3, [0, 6])]) == (4, 1)
+    assert of_units([(1, [1]), (3, [np.nan])], [(1, [1]), (7, [np.nan])]) == (4, 1)
+    assert np.isnan(of_units([(1, [0, 2])], [(1, [0, 1, 2])]).variance)
+
+
+def test_the_mean_over_sites_is_unweighted_and_grows_with_shared_units() -> None:
+    north = Difference(1, {"0": 0, "1": 2, "2": 1}, 20, Spread(2, 4), 0.1)
+    south = Difference(4, {"0": 5, "1": 3}, 70, Spread(6, 9), 0.3)
+    assert mean_difference([north, south]) == Difference(2.5, {"0": 2.5, "1": 2.5}, 90, Spread(2, 64 / 5), 0.2)
+    assert mean_difference([north, south], 1.5).of_units == (3, 64 / 5)
+    unknown = replace(south, of_units=Spread())
+    found = mean_difference([north, unknown], 3)
+    assert (found.of_units, found.redrawn) == (pytest.approx((3 * 2 * stats.sem([1, 4]) ** 2, 1)), 0)
+    assert (mean_difference([unknown]).redrawn, mean_difference([])) == (0.3, None)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_each_interval_has_the_level_at_which_holm_tests_it(sign: int) -> None:
+    leads = [Difference(sign * t * 0.2, {}, 10, Spread(0.04, 8)) for t in (0.5, 9, 1)]
+    gains = decide([None, *leads, Difference(9, {}, 9, Spread(0.04, 8))], largest=2)
+    assert [each.answer for each in gains] == ["", "unclear", "gains" if sign > 0 else "loses", "unclear", "unclear"]
+    for gain, lead, family in zip(gains[1:4], leads, (2, 3, 2), strict=True):
+        ends = stats.t.interval(1 - 0.05 / family, 8, lead.value, 0.2)
+        detectable = ends[1] - lead.value + 0.2 * stats.t.ppf(0.8, 8)
+        assert gain == pytest.approx((lead.value, *np.clip(ends, -2, 2), detectable))
+    assert gains[4] == pytest.approx((9, np.nan, np.nan, np.nan), nan_ok=True)
+
+
+@pytest.mark.parametrize(
+    ("value", "error", "is_tested"), [(0, 1e-12, False), (0, 2e-12, True), (1e3, 9e-7, False), (-1e3, 2e-6, True)]
+)
+def test_an_error_of_the_size_of_rounding_is_no_proof(value: float, error: float, is_tested: bool) -> None:
+    assert np.isfinite(decide([Difference(value, {}, 50, Spread(error**2, 9))])[0].low) == is_tested
+
+
+def test_an_interval_that_touches_zero_is_unclear() -> None:
+    found = [Gain(0.1, *ends).answer for ends in ((0, 1), (-1, 0), (1e-9, 1), (-1, -1e-9))]
+    assert found == ["unclear", "unclear", "gains", "loses"]
+
+
+def sites(*small: tuple[int, float], large: int = 3) -> list[Difference]:
+    return [Difference(0, {}, units, Spread(variance)) for units, variance in (*small, *[(100, 1)] * large)]
+
+
+def test_the_smallest_sites_are_left_out_until_the_mean_is_nearly_as_precise_as_it_can_be() -> None:
+    # The error is 1 / sqrt(3) without the small site, and sqrt(3 + variance) / 4 with it: 1.5 times that at 9.
+    assert [too_small(sites(each)) for each in ((49, 8.9), (49, 9.1), (50, 99))] == [[], [0], []]
+    assert too_small(sites((30, 2), (20, 99))) == [1]
+    assert too_small(sites((30, 99), (20, 2))) == [1, 0]
+    assert too_small(sites(*[(20, 1e3)] * 10, large=12)) == list(range(10))
+    # One of eleven must stay, so the least error is sqrt(1012) / 13. With three it is sqrt(3012) / 15.
+    assert too_small(sites(*[(20, 1e3)] * 11, large=12)) == list(range(8))
+    assert too_small([None]) == []

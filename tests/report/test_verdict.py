@@ -63,7 +63,6 @@ def only(groups, labels, seeds=5):
     return {label: groups[label][:seeds] for label in labels}
 
 
-@pytest.mark.repeats
 def test_the_numbers_are_those_of_the_run_files(groups):
     report = make_report(groups, target=0.5, baseline="C")
     files = {label: [pd.read_parquet(run.path / "metrics.parquet") for run in groups[label]] for label in TIMES}

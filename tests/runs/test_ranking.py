@@ -7,7 +7,9 @@ import math
 import numpy as np
 import pytest
 from scipy import stats
+from support.written_runs import made_up_run
 
+from fedsim.runs.grouping.folds import fold_of, of_each_seed, run_key, seed_count
 from fedsim.runs.grouping.paired import Value, compare_pair, estimate, holm, seeds_needed
 from fedsim.runs.grouping.ranking import Ranking
 
@@ -168,3 +170,144 @@ def test_the_interval_of_a_difference_stays_within_the_range_of_the_metric(metri
     free = stats.ttest_1samp([0.4 * scale, 0.1 * scale], 0).confidence_interval()
     interval = Ranking(samples, metric=metric).pair("a", "b").estimate[1:3]
     assert interval == pytest.approx((-largest, largest) if largest else tuple(free))
+
+
+@pytest.mark.parametrize("values", [[3.0, 5], [3.0, 5, 11]])
+def test_a_mean_has_the_t_interval_of_its_values_or_their_logarithms(values):
+    plain, of_logarithms = (stats.ttest_1samp(each, 0).confidence_interval() for each in (values, np.log(values)))
+    assert estimate(sample(values), False) == pytest.approx((np.mean(values), *plain, ""))
+    assert estimate(sample(values), True) == pytest.approx((stats.gmean(values), *np.exp(of_logarithms), ""))
+    assert estimate(sample([9], budget=4), False) == pytest.approx((4, math.nan, math.nan, ">"), nan_ok=True)
+
+
+@pytest.mark.parametrize(("first_seed", "count", "common"), [(1, 4, 3), (2, 4, 0), (2, 3, 2), (2, 9, 0), (1, 9, 3)])
+def test_seeds_are_paired_if_more_than_half_of_the_smaller_sample_are_common(first_seed, count, common):
+    ours, theirs = sample([1, 4, 9, 16]), sample(range(20, 20 + count), first_seed=first_seed)
+    pair = compare_pair(ours, theirs, relative=False)
+    assert (pair.wins, pair.losses, pair.seeds) == (common, 0, common)
+    assert compare_pair(theirs, ours, relative=False)[1:4] == (0, common, common)
+    assert compare_pair(ours, theirs, relative=False, larger_is_better=True)[1:3] == (0, common)
+
+
+@pytest.mark.parametrize("first_seed", [0, 9])
+def test_no_test_is_made_with_one_seed_with_misses_alone_or_with_the_same_gap_twice(first_seed):
+    def compared(ours, theirs, budget=math.inf):
+        pair = compare_pair(sample(ours, budget), sample(theirs, budget, first_seed), relative=False)
+        return pytest.approx([*pair.estimate[:3], pair.wins, pair.losses, pair.p, pair.effect], nan_ok=True)
+
+    nan, wins = math.nan, int(first_seed == 0)
+    assert compared([1], [3, 3]) == [-2, nan, nan, wins, 0, 1, nan]
+    assert compared([9, 9], [9, 9], budget=5) == [nan, nan, nan, 0, 0, 1, nan]
+    assert compared([1, 1], [3, 3]) == [-2, nan, nan, 2 * wins, 0, 1, nan]
+    assert compared([1, 1], [1, 1]) == [0, 0, 0, 0, 0, 1, 0]
+    assert compared([1, 1, 1], [3, 3, 3]) == [-2, -2, -2, 3 * wins, 0, 0, math.inf]
+
+
+@pytest.mark.parametrize("scale", [1e-12, 1, 1e12])
+def test_gaps_are_equal_up_to_rounding_errors_in_any_unit(scale):
+    def p(deviation, step=0.0, seeds=2):
+        ours, theirs = np.ones(seeds), 3 + deviation * np.arange(seeds)
+        return compare_pair(*(sample(scale * each, step=scale * step) for each in (ours, theirs)), relative=False).p
+
+    assert (p(1e-12), p(1e-6)) == (1, pytest.approx(0, abs=1e-6))
+    assert p(1e-12, 1, 3) == pytest.approx(p(0, 1, 3))
+    assert p(1e-6, 1, 3) < 1e-9 < p(0, 1, 3)
+
+
+def test_a_constant_ratio_has_the_error_of_two_relative_roundings():
+    ours, theirs = np.array([2.0, 4, 8]), np.array([4.0, 8, 16])
+    deviation = stats.uniform.std() * math.sqrt(np.mean(ours**-2 + theirs**-2))
+    pair = compare_pair(sample(ours, step=1), sample(theirs, step=1), relative=True)
+    assert pair.effect == pytest.approx(math.log(2) / deviation)
+
+
+@pytest.mark.parametrize("first_seed", [0, 9])
+@pytest.mark.parametrize(("budget", "is_tested"), [(19, False), (20, True)])
+def test_a_lead_is_tested_unless_the_leader_has_given_up_before_its_rival_arrived(budget, is_tested, first_seed):
+    ahead, behind = sample([1, 2, 1, 99], budget), sample([20, 20, 20, 20], first_seed=first_seed)
+    for pair in (compare_pair(ahead, behind, relative=False), compare_pair(behind, ahead, relative=False)):
+        assert (pair.p < 1) == is_tested
+
+
+def test_a_run_that_has_ended_before_its_rival_arrived_is_no_win_and_no_loss():
+    assert compare_pair(sample([9], budget=2), sample([5]), relative=False)[1:3] == (0, 0)
+
+
+def test_holm_never_exceeds_one():
+    assert (holm([0.6, 0.7]), holm([0.0]), holm([])) == ([1, 1], [0], [])
+
+
+A = np.array([10.0, 20, 30, 40])
+NOISE = np.array([1.0, -1, 0, 0])
+
+
+@pytest.mark.parametrize(("relative", "larger"), [(False, False), (False, True), (True, False), (True, True)])
+@pytest.mark.parametrize("excess", [1e-6, -1e-6])
+def test_a_method_is_beaten_where_the_corrected_p_value_passes_five_percent(relative, larger, excess):
+    gaps = (NOISE + stats.t.isf(0.025 / 3, 3) * stats.sem(NOISE) * (1 + excess)) * (-0.01 if larger else 0.01)
+    samples = {"b": A * np.exp(gaps) if relative else A + gaps, "a": A, "single": [1 if larger else 99], "other": A}
+    ranking = Ranking({k: sample(v) for k, v in samples.items()}, "", "", relative, larger, outsiders=["other"])
+    assert ranking.order == ["a", "b", "single"]
+    assert (ranking.beats("a", "b"), ranking.beats("b", "a"), ranking.is_tested) == (excess > 0, False, True)
+    assert ranking.first == (["a", "single"] if excess > 0 else ranking.order)
+    assert [ranking.mark(label) for label in samples] == ["" if excess > 0 else "tied", "best", "", ""]
+    p_values = [ranking.pair(*each).p for each in (("b", "a"), ("a", "single"), ("b", "other"), ("other", "b"))]
+    assert p_values == pytest.approx([0.05, 1, math.nan, math.nan], rel=1e-4, nan_ok=True)
+    assert ranking.pair("a", "b")[1:3] == (4, 0)
+    assert not ranking.beats("a", "single")
+
+
+def test_two_seeds_can_decide_and_one_method_has_no_mark():
+    assert Ranking({"b": sample([101, 102.1]), "a": sample([1, 2])}).first == ["a"]
+    assert Ranking({"b": sample([2, 1.5]), "a": sample([1, 2])}).mark("b") == "tied"
+    alone = Ranking({"a": sample([1, 2])})
+    assert (alone.first, alone.mark("a"), alone.is_tested) == (["a"], "", False)
+    lone = Ranking({"a": sample([1]), "b": sample([2, 3])})
+    assert (lone.first, lone.tied, lone.is_tested) == (["a", "b"], [], False)
+
+
+def test_a_miss_counts_as_the_slowest_run_of_its_seed_and_loses_a_tie():
+    ranking = Ranking({"quitter": sample([4, 9], 5), "steady": sample([6, 20]), "slow": sample([6, 30])})
+    assert ranking.order == ["steady", "quitter", "slow"]
+    assert (ranking.best, ranking.tied) == (["steady"], ["quitter", "slow"])
+    level = Ranking({"missing": sample([4, 9], 5), "reaching": sample([4, 5])})
+    assert (level.order, level.best) == (["reaching", "missing"], ["reaching"])
+    never = Ranking({"a": sample([9, 9], 5), "b": sample([9, 9], 6)})
+    assert (never.first, never.best, never.mark("a")) == ([], [], "")
+
+
+def test_a_method_with_only_the_easy_seeds_is_not_first_if_another_beats_it():
+    ranking = Ranking({"easy": sample([11, 12.1, 13]), "all": sample([1, 2, 3, 900, 900]), "last": sample([999])})
+    assert ranking.order == ["all", "easy", "last"]
+
+
+def test_a_mean_is_geometric_in_the_order_and_equal_only_up_to_rounding():
+    samples = {"even": sample([5, 5]), "uneven": sample([1, 16])}
+    assert [Ranking(samples, relative=each).order[0] for each in (False, True)] == ["even", "uneven"]
+    assert Ranking({"a": sample([0.3]), "b": sample([0.1 + 0.2]), "c": sample([0.3 + 1e-9])}).best == ["a", "b"]
+
+
+def test_a_tie_is_not_marked_if_an_unmarked_method_shows_a_better_mean():
+    samples = {"a": sample([1, 10, 3]), "b": sample([9, 9, 3]), "d": sample([9, 9, 4.5])}
+    assert Ranking(samples).tied == ["b", "d"]
+    for budget, tied in ((7.5, ["b", "d"]), (7.4, ["b"]), (6.9, [])):
+        assert Ranking(samples | {"c": {"1": Value(budget, True), "3": Value(budget)}, "e": sample([7.6])}).tied == tied
+
+
+def test_all_undecided_pairs_share_the_level_of_a_new_study():
+    b = A + 0.3 + NOISE
+    ranking = Ranking({"a": sample(A), "b": sample(b), "c": sample(A - NOISE), "same": sample(A)})
+    assert ranking.seeds_to_decide("a", "b") == seeds_needed(0.3 / NOISE.std(ddof=1), comparisons=6)
+    assert ranking.seeds_to_decide("a", "same") is None
+    assert Ranking({"a": sample(A), "b": sample(b[:3] + 99)}).seeds_to_decide("a", "b") == 4
+
+
+def test_the_folds_of_a_seed_count_once():
+    runs = [made_up_run(seed=seed, summary={"fold": k, "folds": 12}, loss=[1]) for seed in (3, 4) for k in (0, 11)]
+    plain = [
+        made_up_run(seed=5, summary=each, loss=[1]) for each in ({"fold": 1}, {"folds": 2}, {"fold": True, "folds": 2})
+    ]
+    assert [fold_of(run) for run in (runs[1], *plain)] == [(11, 12), None, None, None]
+    assert [run_key(run) for run in (*runs, plain[0])] == ["3/0", "3/11", "4/0", "4/11", "5"]
+    assert of_each_seed({run_key(run): run for run in runs}) == {"3": runs[:2], "4": runs[2:]}
+    assert (seed_count(runs), seed_count(runs + plain)) == (2, 5)

@@ -203,3 +203,21 @@ def test_a_method_that_ignores_a_shared_setting_is_named() -> None:
     content = {"settings": {"problem": "quadratic", "local.steps": 5}, "budget": {"rounds": 1}, "methods": methods}
     plan = Plan(read_study(content, {}), [], True, False)
     assert plan.printed == ["FedCompass ignores local.steps; it chooses its steps itself."]
+
+
+def splits_of(settings: dict, **methods: dict) -> dict:
+    return brought_splits(read_study({"budget": {"rounds": 1}, "settings": settings, "methods": methods}, {}))
+
+
+def test_all_methods_get_the_share_that_one_brings_for_the_server(caplog) -> None:
+    key, feddf = "problem.server_examples", {"strategy": "feddf"}
+    assert splits_of({}, D=feddf, A={"strategy": "fedavg"}, Own={"strategy": "unknown"}) == {key: 0.1}
+    assert splits_of(feddf, D={}) == {key: 0.1}
+    assert splits_of({key: 0.3}, D=feddf, A={key: 0.3}) == splits_of({}, A={key: "public.npz"}, B={}) == {}
+    assert splits_of({}, A={"problem.client_test": 0}, B={}) == {}
+    assert not caplog.text
+    for own in ({key: 0.3}, {"grid": {key: [0.1, 0.3]}}):
+        with pytest.raises(ConfigError, match=rf"^{key}=0\.3: only some methods"):
+            splits_of({}, D=feddf, A=own)
+    splits_of({}, A={"grid": {"problem.client_validation": [0.1, 0.2]}})
+    assert "problem.client_validation: differs" in caplog.text

@@ -95,6 +95,12 @@ def stored(out):
         ([100, 2], 1),
         ([0.5, 1, 2], 4.0),
         ([1e-8, 1e-9], 1e-10),
+        ([1, 2], 4),
+        ([0, 3], 6),
+        ([3, 0], -3),
+        ([3.0, 1.0], 0.333333),
+        ([1.0, 1 + 2**-20], (1 + 2**-20) ** 2),
+        ([1.0, 1.00001], 1.00002),
     ],
 )
 def test_the_next_value_continues_the_grid(numbers, expected):
@@ -112,6 +118,20 @@ def test_only_real_numbers_go_below_one():
 def test_wrong_values_are_rejected_with_their_key(changes):
     with pytest.raises(fedsim.ConfigError, match=f"^{next(iter(changes))}="):
         read_study(study({}), changes)
+
+
+def test_a_study_prunes_and_extends_its_grid():
+    result = scripted({"extend": 2, "prune": True}, {"a": [2, 4, 8]})
+    assert (result.chosen, tried(result)) == ({"M": {"strategy.a": 16}}, [(2,), (4,), (8,), (16,), (32,)])
+    runs = {run.setting("strategy.a"): run for run in fedsim.load("out/tuning")}
+    assert {a: run.metrics["round"].max() for a, run in runs.items()} == {2: 2, 4: 8, 8: 8, 16: 8, 32: 8}
+    assert [a for a, run in runs.items() if "pruned at" in run.describe()] == [2]
+    (final,) = result.groups["M"]
+    assert (final.seed, final.setting("strategy.a"), {run.seed for run in runs.values()}) == (0, 16, {100})
+    (case,) = result.cases
+    assert (case.tuned_by, case.trials, case.failed) == ("final val_error", "M 5 (2 added, 1 pruned)", [])
+    assert result.report.notes[0] == "M: strategy.a=16, chosen by final val_error with seed 100, among 5 trials"
+    assert (result.report.warnings, result.failed) == ([], [])
 
 
 @pytest.mark.slow

@@ -4,9 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
-from support.written_runs import write_run
+from support.written_runs import made_up_run, write_run
 
 import fedsim
+from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.study_record import STUDY_RECORD, StudyRecord
 from fedsim.runs.loading import MARKER
 from fedsim.studies.file import read_study
@@ -64,3 +65,19 @@ def test_an_added_seed_repeats_no_tuning(tmp_path):
     assert seeds - {900} == {124}
     assert "Tuned with seed 124." in Path(tmp_path, "tuning.md").read_text()
     assert result.study.claims[0].changed == ["seeds"]
+
+
+def test_the_stated_study_follows_the_seed_of_the_folder_and_an_untuned_one_needs_none(tmp_path):
+    StudyRecord(default_seed=124).write(tmp_path)
+    study, _ = with_seed_of(tmp_path, read_study(STUDY, {"clients": 5}))
+    assert study.stated.tuning_seeds == [124]
+    assert seeds_in(tmp_path, methods={"M": {}, "Other": {}}, seeds=[124]) == ([125], [])
+
+
+def test_an_older_folder_prefers_the_seed_of_its_reported_runs(tmp_path, monkeypatch):
+    for seed in (100, 301, 501):
+        write_run(tmp_path / "tuning" / str(seed), seed=seed)
+    assert seeds_in(tmp_path, seeds=[700]) == ([501], [])
+    reported = [Case(groups={"M": [made_up_run(seed=300, loss=[1])]})]
+    monkeypatch.setattr("fedsim.studies.tuning_seeds.listed_cases", lambda *_, **__: reported)
+    assert seeds_in(tmp_path, seeds=[0]) == ([301], [])

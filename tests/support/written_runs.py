@@ -1,4 +1,4 @@
-"""Run directories with made-up results, for tests of reports."""
+"""Runs with made-up results, for tests of reports and of tuning."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+import pyarrow as pa
 
 from fedsim.runs import Run, load_all, readable
 from fedsim.runs.grouping.groups import group
@@ -37,6 +38,23 @@ def write_run(
     (path / "manifest.json").write_text(json.dumps(versions | (manifest or {})))
     pd.DataFrame(base | columns).to_parquet(path / "metrics.parquet" / "part-000000.parquet")
     return path
+
+
+def made_up_run(
+    *,
+    seed: int = 0,
+    finished: bool = True,
+    config: dict[str, Any] | None = None,
+    manifest: dict[str, Any] | None = None,
+    summary: dict[str, Any] | None = None,
+    **columns: Any,
+) -> Run:
+    """A run in memory. Unless ``columns`` differ, a row follows after each round of 10 s, 1 byte up and 2 down."""
+    steps = range(len(next(iter(columns.values()))))
+    factors = {"time": 10.0, "round": 1, "updates": 4, "up_bytes": 1, "down_bytes": 2}
+    table = pa.table({name: [factor * step for step in steps] for name, factor in factors.items()} | columns)
+    results = {"metrics": table, "summary": summary or {}, "clients": pa.table({})}
+    return Run(None, {"seed": seed, **(config or {})}, manifest or {}, finished, results)
 
 
 def groups_of(*directories: Path) -> dict[str, list[Run]]:
