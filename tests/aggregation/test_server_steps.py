@@ -253,7 +253,7 @@ def coefficients(steps, lr, momentum, prox):
     return moved
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("momentum", "prox"), [(0.0, 0.0), (0.6, 0.0), (0.0, 2.0), (0.6, 9.0)])
 def test_fednova_divides_updates_by_the_weights_of_their_gradients(momentum, prox):
     local = fedsim.LocalSGD(lr=0.1, steps=STEPS, momentum=momentum, prox=prox)

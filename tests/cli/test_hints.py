@@ -17,7 +17,7 @@ from fedsim.strategies.fedcompass import FedCompass
 SHORT = ["problem=quadratic", "strategy=afa_cs", "rounds=2", "eval_every=100"]
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "clients", "limits", "keys"),

@@ -137,7 +137,6 @@ def images(attack: Attack | None, **settings: Any) -> fedsim.Run:
     )
 
 
-@pytest.mark.repeats
 def test_flipped_labels_are_learnt() -> None:
     """If all clients flip them, the model learns the other classes."""
     run = images(LabelFlip(share=1.0))

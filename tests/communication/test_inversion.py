@@ -70,7 +70,6 @@ def test_listening_changes_no_bit() -> None:
     assert run(Inversion([0])).manifest["model_sha256"] == run(None).manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_the_gradient_is_that_of_the_steps() -> None:
     spies = [Inversion([0]), Inversion([0])]
     for spy, strategy in zip(spies, (FedAvg, AfaCd), strict=True):

@@ -179,7 +179,7 @@ def test_a_step_costs_as_many_gradients_as_it_takes(name: str) -> None:
     assert check_seconds(fedsim.SAM(steps=3)) == 6 * gradients
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["scaffold-II", "scaffold_m", "scaffold_m_vr"])
 def test_the_control_variates_of_sharpness_aware_clients_are_means_of_their_gradients(name: str) -> None:
     """One step and rho: c_i is the gradient of the bowl at the end of the ascent step from the start."""

@@ -35,7 +35,6 @@ def test_a_handler_of_the_user_stays(tmp_path):
     assert received
 
 
-@pytest.mark.repeats
 def test_a_run_is_saved_before_a_handler_that_exits(tmp_path):
     before = signal.signal(signal.SIGUSR2, lambda number, frame: sys.exit(7))
     try:

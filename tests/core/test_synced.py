@@ -33,7 +33,6 @@ def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str
     return done
 
 
-@pytest.mark.repeats
 def test_parts_are_on_the_disk_before_the_checkpoint_that_counts_on_them(
     tmp_path: Path, told: list[tuple[str, str]]
 ) -> None:

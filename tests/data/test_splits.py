@@ -43,7 +43,7 @@ def prepared(data: Any, partition: Any, clients: int = 3, seed: int = 0, **setti
     return problem
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(8)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("partition", [Natural(), Iid(), Dirichlet(), Sampled()], ids=lambda each: type(each).__name__)

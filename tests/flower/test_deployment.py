@@ -23,7 +23,7 @@ PRIVATE = ["strategy=fedavg", "strategy.weighting=uniform", "rounds=3", "privacy
            "privacy.noise_multiplier=0"]  # fmt: skip
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "choice",

@@ -18,7 +18,7 @@ PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
 AT_NODES = (*PRIVATE, "privacy.noise_by=client")
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("noise_by", "updates"), [("client", 3), ("server", 1)])
 def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):

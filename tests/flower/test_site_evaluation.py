@@ -55,7 +55,6 @@ def test_sites_measure_their_test_parts_and_one_without_has_no_number(tmp_path, 
     assert [row[-1] for row in table.rows[::2]] == [f"{first:.3f}", f"{last:.3f}"]
 
 
-@pytest.mark.repeats
 def test_sites_measure_the_entries_of_a_mapping_and_the_chosen_positive_class(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code = "def rates(outputs, y):\n    return {'acc': (outputs.argmax(1) == y).double(), 'rows': len(y)}\n"

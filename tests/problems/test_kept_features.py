@@ -124,7 +124,7 @@ def convolved(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", KEPT)
 def test_each_example_passes_the_backbone_once(

@@ -58,7 +58,7 @@ def test_a_share_is_no_clients_and_no_validation_example(grouped):
         assert {row // 4 for row in parts[0]}.isdisjoint(row // 4 for row in set.union(*parts[1:]))
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("model", [small, Normed])
 def test_outputs_loss_and_gradient_are_those_of_the_module(model):
     made = problem(model, server_examples=0.3)

@@ -63,7 +63,6 @@ def test_nothing_is_printed_if_nothing_is_done_or_without_progress(capsys: pytes
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.repeats
 def test_a_report_warns_only_of_a_scaling_that_was_not_chosen() -> None:
     plain = simulate(images())
     assert "standardised the images of group a, but not those of group b" in warnings_of(plain, simulate(images(True)))

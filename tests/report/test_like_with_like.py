@@ -29,7 +29,6 @@ def mixed(every, **problem):
     }  # fmt: skip
 
 
-@pytest.mark.repeats
 def test_groups_with_and_without_private_layers_are_compared_by_the_personal_measure():
     groups = mixed(1, client_validation=0.1)
     report = make_report(groups)
@@ -75,7 +74,6 @@ def test_the_advised_eval_seconds_ends_the_warning(seconds):
     assert "evaluations are rare" not in warnings(float(advised))
 
 
-@pytest.mark.repeats
 def test_the_training_loss_of_a_round_is_that_of_its_start_if_clients_make_one_full_step():
     problem = fedsim.Classification(model=Logistic())
     strategy = FedAvg(fedsim.LocalSGD(steps=1, batch_size=None))

@@ -25,7 +25,7 @@ def run(batch=2, model=Logistic, compute=ConstantCompute, lr=0.1, **limits):
     return fedsim.simulate(strategy, problem, system, stop=stop, clients=2, cohort=2)
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("other", "unlike"),
     [

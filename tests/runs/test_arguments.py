@@ -145,7 +145,7 @@ CASES = [
 ]
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(8)
 @pytest.mark.parametrize(("label", "make"), CASES, ids=[f"{index} {each[0]}" for index, each in enumerate(CASES)])
 def test_other_arguments_are_another_group_with_a_label(label, make):

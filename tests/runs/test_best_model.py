@@ -53,7 +53,7 @@ def models(folder: Path, prefix: str = "") -> dict[str, bytes]:
     }
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["batchnorm", "peers", "personal", "asynchronous"])
 def test_the_best_model_is_the_final_model_of_a_run_that_ends_in_the_best_round(kind: str, tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_the_best_models_survive_a_resume_on_the_disk(tmp_path: Path) -> None:
     assert models(out, "best_") == models(tmp_path / "whole", "best_") != models(out)
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("resumed", [False, True])
 def test_patience_counts_new_models_only(tmp_path: Path, resumed: bool) -> None:
     def run(**more: Any) -> fedsim.Run:
@@ -106,7 +106,6 @@ def test_patience_alone_ends_a_run_whose_model_never_changes(monkeypatch: pytest
         assert (summary["stopped"], summary["round"]) == expected
 
 
-@pytest.mark.repeats
 def test_test_data_never_decide(tmp_path: Path) -> None:
     class ByTest(fedsim.Classification):
         target_metric = ("accuracy", "above")

@@ -88,7 +88,7 @@ def stopped(problem: fedsim.Problem, out: Path) -> None:
         simulate(problem, out=out, observer=stop)
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_a_run_is_resumed_on_the_same_data_only(tmp_path: Path, kind: str) -> None:

@@ -48,7 +48,7 @@ def files(path: str) -> dict[Path, bytes]:
     return {each: each.read_bytes() for each in Path(path).rglob("*") if each.is_file()}
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "budgets", "more"),

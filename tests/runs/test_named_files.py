@@ -52,7 +52,7 @@ def run(*words):
     return Assembly(*composed(*words)).run()
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("group", FILES)
 def test_a_rewritten_file_is_named(group, capsys):

@@ -33,7 +33,7 @@ def private(strategy, rounds=4, cohort=2, updates=None, tasks=None, time_limit=N
     )
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("strategy", "settings", "tasks"),
     [

@@ -302,7 +302,6 @@ def test_other_versions_or_code_need_a_flag(tmp_path: Path) -> None:
     assert run.manifest["versions"]["torch"] == torch.__version__
 
 
-@pytest.mark.repeats
 def test_another_configuration_is_rejected(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
     with pytest.raises(fedsim.ConfigError, match="another configuration"):

@@ -25,7 +25,7 @@ def before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return Path("before/model.safetensors")
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff", "scaffold", "dfedavg"])
 def test_a_run_starts_where_the_other_ended(before: Path, strategy: str) -> None:

@@ -59,7 +59,7 @@ def unused(caplog):
     return [line for line in caplog.messages if "has no effect" in line]
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(6)
 @pytest.mark.parametrize("words", SAME)
 def test_python_warns_where_the_command_line_refuses(words, caplog):

@@ -50,7 +50,7 @@ def run(lr: float, kind: Any = FedAvg, problem: Any = Quadratic, steps: int = 2,
     return fedsim.simulate(strategy, problem(), stop=Stop(rounds=8), clients=4, cohort=4, **settings)
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("lr", "settings"),
     [

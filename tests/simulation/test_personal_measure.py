@@ -33,7 +33,7 @@ def run(method, stop=None, problem=(), **more):
     return fedsim.simulate(METHODS[method](), made, stop=stop, clients=CLIENTS, cohort=2, **more), made
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("method", METHODS)
 def test_the_personal_measure_is_that_of_the_saved_models(method, tmp_path):
     has_own = method not in ("shared", "centralized")

@@ -127,7 +127,6 @@ def test_on_the_full_graph_dfedavg_is_fedavg() -> None:
     torch.testing.assert_close(peers.model["x"], server.model["x"], rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.repeats
 def test_merges_replace_gossip_by_the_mean_in_their_rounds() -> None:
     nodes, eta, bowls = 9, 0.2, Bowls(9)
     local, x = fedsim.LocalSGD(lr=eta, steps=2), bowls.zero

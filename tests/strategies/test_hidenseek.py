@@ -59,7 +59,6 @@ def test_private_layers_are_rejected(sizes):
         fedsim.simulate(HideNseek(), problem, stop=fedsim.Stop(1), clients=2, cohort=2)
 
 
-@pytest.mark.repeats
 def test_rounds_of_hidenseek_are_those_of_its_file() -> None:
     """Two rounds with all examples in each step, computed with numpy."""
     problem, strategy = classes(6, 5, 3), HideNseek(LocalSGD(lr=0.5, steps=4, batch_size=None), 0.4, 7)

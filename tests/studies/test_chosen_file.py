@@ -61,7 +61,6 @@ def test_the_file_of_a_script_finds_the_runs_of_the_script(ours):
     assert yaml.safe_load(Path("out/chosen.yaml").read_text())["python_path"] == ["src"]
 
 
-@pytest.mark.repeats
 def test_the_first_lines_name_what_is_in_no_file():
     class Local(FedAvg):
         pass

@@ -27,7 +27,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("launcher", ["fedsim", pytest.param("basic", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("shared", "key", "good", "bad"), REJECTED, ids=[each[1] for each in REJECTED])

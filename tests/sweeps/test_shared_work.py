@@ -66,7 +66,6 @@ def prepared(*words: str) -> Any:
     return assembly.problem
 
 
-@pytest.mark.repeats
 def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     alone = prepared(*TABLE)
     monkeypatch.setattr(loading, "content_sha256", hashing := Mock(wraps=loading.content_sha256))
@@ -81,7 +80,7 @@ def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest
     assert not shared.exists()
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("path", ["rows/train.csv", "rows", "'rows/*.csv'"])
 def test_an_edited_file_counts_from_the_next_command(path: str) -> None:
     words = [*TABLE, f"data.path={path}"]

@@ -73,7 +73,7 @@ def by_hydra(overrides: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
     return OmegaConf.to_container(whole, resolve=True), choices
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",

@@ -34,7 +34,7 @@ def work(run):
     return sorted(run.events.query("outcome == 'applied'")[["client", "steps", "samples"]].to_numpy().tolist())
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("rule", [DeclaredTired, Tired])
 @pytest.mark.parametrize(("kind", "momentum"), [(FedAvg, 0), (FedNova, 0.5), (Scaffold, 0)])
 @pytest.mark.parametrize("path", PATHS)
