@@ -21,7 +21,7 @@ CHECK_PYTHON = -c 'import platform, sys; version = tuple(sys.version_info[:2]); 
 	else "this Python is for Intel Macs, for which torch has no wheels" \
 	if (sys.platform, platform.machine()) == ("darwin", "x86_64") else 0)'
 
-.PHONY: help install setup run quick test repeats slow slow-brief lint format docs board bench bench-short clean
+.PHONY: help install setup run quick test repeats slow slow-brief mutants lint format docs board bench bench-short clean
 
 help:  ## show this text
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 14
@@ -57,6 +57,10 @@ $(VENV)/.ready: $(VENV)/.installed
 $(VENV)/model-libraries: | $(VENV)/.installed
 	@$(PIP) --compile --no-deps --target $@/site-packages einops==0.8.2 timm==1.0.32 torchvision==0.28.0
 
+# Only the part of mutmut that makes mutants is used, which needs none of its other dependencies.
+$(VENV)/mutation-tool: | $(VENV)/.installed
+	@$(PIP) --compile --no-deps --target $@ mutmut==3.10.0 libcst==1.10.0
+
 run: install  ## nine methods with stragglers and non-IID data, ten seeds each; then verdict, table and figure
 	$(BIN)/fedsim compare experiments/methods/study.yaml out=$(RUNS) overwrite=true
 
@@ -74,6 +78,10 @@ slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the
 
 slow-brief: setup  ## one case of each slow test, without the long ones and the sampled matrices
 	$(PYTEST) --dist loadgroup --brief
+
+mutants: setup $(VENV)/mutation-tool  ## plant faults, and count those that `make test` catches; SEED, SIZE, LIMIT, JOBS
+	PYTHONPATH=$(VENV)/mutation-tool $(BIN)/python -m experiments.mutants $(if $(SEED),--seed $(SEED)) \
+		$(if $(SIZE),--size $(SIZE)) $(if $(LIMIT),--limit $(LIMIT)) $(if $(JOBS),--jobs $(JOBS))
 
 lint: setup  ## ruff on all code, mypy on the source, and import-linter
 	$(BIN)/ruff check .

@@ -1,0 +1,1 @@
+"""`make mutants`: measures how many planted faults `make test` catches."""

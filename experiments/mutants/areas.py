@@ -1,0 +1,47 @@
+"""The code whose faults would give a wrong number silently."""
+
+from __future__ import annotations
+
+AREAS = {
+    "tuning": {
+        "fedsim/studies": "longer search stages tuning tuning_seeds",
+        "fedsim/report": "best choice",
+    },
+    "statistics": {
+        "fedsim/runs/grouping": "folds paired planned ranking",
+        "fedsim/report": "ablation claims comparison measures run_metrics site_statistics summaries targets verdict",
+    },
+    "shared data": {
+        "fedsim/data": "folds hashing holding_out",
+        "fedsim/studies": "splits",
+        "fedsim/sweeps": "shared_data",
+    },
+    "provenance": {
+        "fedsim/core": "snapshot",
+        "fedsim/runs/provenance": "changes identity imported_files named_files places record stored_files",
+        "fedsim/studies": "run_cache",
+        "fedsim/sweeps": "inputs outdated",
+    },
+    "privacy": {
+        "fedsim/communication": "example_privacy privacy renyi",
+        "fedsim/runs": "guarantee",
+        "fedsim/runs/preparation": "example_privacy noise_level privacy private_plan",
+        "fedsim/runs/provenance": "initial_privacy",
+        "fedsim/simulation": "example_account privacy_accounts",
+    },
+    "tasks": {
+        "fedsim/simulation": "lifecycle starting tasks waiting",
+    },
+    "methods": {
+        "fedsim/local_rules": "sam",
+        "fedsim/strategy": "synchronous",
+        "strategies": "afa dfedavg fedadmm fedau fedavg fedcompass scaffold_m",
+    },
+}
+
+
+def files_of(area: str) -> list[str]:
+    return [f"{folder}/{name}.py" for folder, names in AREAS[area].items() for name in names.split()]
+
+
+FILES = [file for area in AREAS for file in files_of(area)]
