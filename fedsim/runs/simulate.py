@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -163,107 +164,80 @@ def simulate(
         SimulationError: if the run cannot continue. The results up to this time are in ``out``.
         Interrupted: after a signal; this is a KeyboardInterrupt.
     """
-    out = out if out is None or callable(out) else check_path("out", Path(out) if isinstance(out, PathLike) else out)
+    # 1. Check the arguments, and fill in the defaults.
+    out = _checked_out(out)
     config, choices = without_omegaconf((config, choices))
     _check_execution(checkpoint, tracker, observer)
     _check_strategy(strategy, out, resume)
     if problem is None and initial is None:
         problem, clients = apply_own_defaults(strategy, clients)
-    problem = _default_problem(strategy) if problem is None else problem
-    system, pool, stop = system or System(), pool or InlinePool(), stop or Stop(rounds=DEFAULT_ROUNDS)
-    compression, attack, privacy = compression or Compression(), attack or Attack(), privacy or Privacy()
-    parts = {"problem": problem, "system": system, "pool": pool, "stop": stop, "selection": selection or Selection()}
-    parts |= {"compression": compression, "attack": attack, "privacy": privacy}
-    _check_classes(parts)
-    clients = check_int("clients", clients, minimum=1, maximum=MAXIMUM_CLIENTS)
-    cohort = check_int("cohort", cohort, minimum=1)
-    eval_every, eval_seconds = check_spacing(eval_every, eval_seconds)
-    client_eval_every = check_int("client_eval_every", client_eval_every)
-    evaluate_at_clients(problem, bool(client_eval_every))
-    check_client_evaluation(problem, client_eval_every, eval_every)
-    if config is None:  # otherwise the settings in the configuration have been checked
-        check_unused({"strategy": strategy, **parts}, cohort, clients)
-    setup = Setup(
-        strategy=strategy, problem=problem, system=system, pool=pool, stop=stop, seed=check_int("seed", seed),
-        clients=clients, cohort=cohort, eval_every=eval_every, client_eval_every=client_eval_every, selection=selection,
-        compression=compression, attack=attack, privacy=privacy, initial=initial, resumed=out if resume else None,
-        eval_seconds=eval_seconds, group=check_group(group),
+    if problem is None:
+        problem = _default_problem(strategy)
+    given = Setup(
+        strategy=strategy, problem=problem, system=system or System(), pool=pool or InlinePool(),
+        stop=stop or Stop(rounds=DEFAULT_ROUNDS), seed=seed, clients=clients, cohort=cohort, selection=selection,
+        compression=compression or Compression(), attack=attack or Attack(), privacy=privacy or Privacy(),
+        eval_every=eval_every, eval_seconds=eval_seconds, client_eval_every=client_eval_every,
+        initial=initial, resumed=out if resume else None, group=group,
     )  # fmt: skip
+    setup = _checked_setup(given, has_config=config is not None)
     tracker, checkpoint = tracker or Tracker(), checkpoint or CheckpointSchedule()
-    tracker.check(out if isinstance(out, Path) else None)
+    output = _Output(out, overwrite, resume, allow_changes, checkpoint)
+    tracker.check(output.path)
 
     record = RecordMaker(setup, config)
-    with one_thread(), stored_kernel(pool, setup.resumed), record.running():
+    with one_thread(), stored_kernel(setup.pool, setup.resumed), record.running():
+        # 2. Load the data, and build the simulation.
         sim = prepare(setup)
-        check_memory(sim, _budget_bytes(checkpoint), has_folder=out is not None)
+        client_bytes = _budget_bytes(checkpoint)
+        check_memory(sim, client_bytes, has_folder=out is not None)
 
-        settings = {**config_of(sim, seed), "initial": initial and str(initial)} if config is None else config
-        settings = ordinary({**settings, "group": setup.group} if setup.group else dict(settings))
+        # 3. Describe the run: its config.yaml, and the hashes of its settings, code and data.
+        settings = _stored_settings(sim, config, seed, initial, setup.group)
         identity = identity_of(sim, settings, choices or {}, initial) | record.entries(settings)
+
+        # 4. Check that the run can be saved, and that its directory is free or has the run to continue.
         check_own_models(strategy, problem, checkpoint, out)
         check_final_state(strategy, checkpoint, out)
-        if resume and isinstance(out, Path) and must_recompute(out):
-            (out, resume), overwrite = redirect(out, settings, identity), False
         if resume:
-            continued = check_resumable(out, settings, identity, allow_changes, checkpoint.keep_final)
-            if other := _folder_to_recompute(out, sim, is_script=not choices):
-                out, resume, overwrite = other, False, False
-            else:
-                identity = continued
-        if not resume and isinstance(out, Path):
-            check_free(out, overwrite)
+            output, identity = _plan_resume(output, sim, settings, identity, is_script=not choices)
+        if not output.resume and output.path is not None:
+            check_free(output.path, output.overwrite)
 
+        # 5. Start the workers. This may fail, so no file is written before.
         note_unused_gpu(sim)
-        pool.open(prepare_training(sim), strategy.jobs, sim.randomness)  # may fail, so before any file is written
-        with contextlib.closing(pool):
+        setup.pool.open(prepare_training(sim), strategy.jobs, sim.randomness)
+        with contextlib.closing(setup.pool):
             sim.tasks.preparation.note_rules()
-            directory = open_directory(out, overwrite, resume)
-            check_disk(sim, _budget_bytes(checkpoint), directory.path if directory else None)
+
+            # 6. Run the simulation, and record it.
+            directory = open_directory(output.out, output.overwrite, output.resume)
+            check_disk(sim, client_bytes, directory.path if directory else None)
             recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
-            display = with_progress(sim, observer, progress, announces=config is None, is_resumed=resume)
-            with _limited_memory(sim, _budget_bytes(checkpoint), directory), display as watch:
-                return run_recorded(sim, recorder, tracker, watch, resume)
+            display = with_progress(sim, observer, progress, announces=config is None, is_resumed=output.resume)
+            with _limited_memory(sim, client_bytes, directory), display as watch:
+                return run_recorded(sim, recorder, tracker, watch, output.resume)
 
 
-def _folder_to_recompute(out: Any, sim: Simulation, is_script: bool) -> Path | None:
-    """Announce and return a new folder if the checkpoint in ``out`` may lack changes in the program's objects."""
-    if load_continuable(out).manifest.get("fedsim") != LACKS_CHANGES:
-        return None
-    lacking = checkpoint_folder(out, sim).doubt(is_script)
-    return announce(out, lacking=lacking) if lacking else None
+class _Output(NamedTuple):
+    """The arguments of :func:`simulate` that say where and how the run is stored."""
+
+    out: Path | Callable[[], Path] | None
+    overwrite: bool
+    resume: bool
+    allow_changes: bool
+    checkpoint: CheckpointSchedule
+
+    @property
+    def path(self) -> Path | None:
+        """The run directory; None if there is none, or if a function has yet to create it."""
+        return self.out if isinstance(self.out, Path) else None
 
 
-def check_group(name: Any) -> str | None:
-    """Return the setting ``group`` as a text, or None; reject other values with a :class:`ConfigError`."""
-    if name is not None and not (isinstance(name, (str, int, float)) and str(name).strip()):
-        raise ConfigError(f"group={name!r}: must be a name, such as group=baseline")
-    return None if name is None else str(name)
-
-
-def _budget_bytes(checkpoint: CheckpointSchedule | None) -> float | None:
-    """Return the memory for the state of clients; None for no limit."""
-    gigabytes: float | None = getattr(checkpoint, "client_gigabytes", None)
-    return None if gigabytes is None else 1e9 * gigabytes
-
-
-@contextlib.contextmanager
-def _limited_memory(sim: Simulation, limit: float | None, directory: RunDirectory | None) -> Iterator[None]:
-    """Context in which the state of clients beyond ``limit`` bytes is beside the checkpoints, or in temporary files."""
-    if limit is None:
-        yield
-        return
-    folder = None if directory is None else directory.path / "checkpoint"
-    with contextlib.closing(MemoryBudget(limit, folder)) as budget:
-        sim.limit_memory(budget)
-        yield
-
-
-def _check_classes(parts: Mapping[str, Any]) -> None:
-    """Reject arguments of :func:`simulate`, given by name, that are objects of a wrong class."""
-    for kind in (Problem, System, Pool, Stop, Selection, Compression, Attack, Privacy):
-        name = kind.__name__.lower()
-        if not isinstance(parts[name], kind):
-            raise ConfigError(f"{name}={parts[name]!r}: must be a {kind.__name__} object")
+def _checked_out(out: str | Path | Callable[[], Path] | None) -> Path | Callable[[], Path] | None:
+    if out is None or callable(out):
+        return out
+    return check_path("out", Path(out) if isinstance(out, PathLike) else out)
 
 
 def _check_execution(checkpoint: Any, tracker: Any, observer: Any) -> None:
@@ -299,6 +273,108 @@ def _default_problem(strategy: Strategy) -> Problem:
     from fedsim.problems.classification import Classification
 
     return Classification()
+
+
+def _checked_setup(given: Setup, has_config: bool) -> Setup:
+    """Return the setup with checked numbers, or raise a :class:`ConfigError` for the first wrong argument."""
+    parts = {
+        "problem": given.problem,
+        "system": given.system,
+        "pool": given.pool,
+        "stop": given.stop,
+        "selection": given.selection or Selection(),
+        "compression": given.compression,
+        "attack": given.attack,
+        "privacy": given.privacy,
+    }
+    _check_classes(parts)
+    clients = check_int("clients", given.clients, minimum=1, maximum=MAXIMUM_CLIENTS)
+    cohort = check_int("cohort", given.cohort, minimum=1)
+    eval_every, eval_seconds = check_spacing(given.eval_every, given.eval_seconds)
+    client_eval_every = check_int("client_eval_every", given.client_eval_every)
+    evaluate_at_clients(given.problem, bool(client_eval_every))
+    check_client_evaluation(given.problem, client_eval_every, eval_every)
+    if not has_config:  # otherwise the settings in the configuration have been checked
+        check_unused({"strategy": given.strategy, **parts}, cohort, clients)
+    return replace(
+        given,
+        clients=clients,
+        cohort=cohort,
+        eval_every=eval_every,
+        eval_seconds=eval_seconds,
+        client_eval_every=client_eval_every,
+        seed=check_int("seed", given.seed),
+        group=check_group(given.group),
+    )
+
+
+def _check_classes(parts: Mapping[str, Any]) -> None:
+    """Reject arguments of :func:`simulate`, given by name, that are objects of a wrong class."""
+    for kind in (Problem, System, Pool, Stop, Selection, Compression, Attack, Privacy):
+        name = kind.__name__.lower()
+        if not isinstance(parts[name], kind):
+            raise ConfigError(f"{name}={parts[name]!r}: must be a {kind.__name__} object")
+
+
+def check_group(name: Any) -> str | None:
+    """Return the setting ``group`` as a text, or None; reject other values with a :class:`ConfigError`."""
+    if name is not None and not (isinstance(name, (str, int, float)) and str(name).strip()):
+        raise ConfigError(f"group={name!r}: must be a name, such as group=baseline")
+    return None if name is None else str(name)
+
+
+def _budget_bytes(checkpoint: CheckpointSchedule | None) -> float | None:
+    """Return the memory for the state of clients; None for no limit."""
+    gigabytes: float | None = getattr(checkpoint, "client_gigabytes", None)
+    return None if gigabytes is None else 1e9 * gigabytes
+
+
+def _stored_settings(
+    sim: Simulation, config: Mapping[str, Any] | None, seed: int, initial: str | Path | None, group: str | None
+) -> dict[str, Any]:
+    """Return the content of ``config.yaml``: the given configuration, or else the settings of all parts."""
+    if config is None:
+        config = {**config_of(sim, seed), "initial": initial and str(initial)}
+    settings: dict[str, Any] = ordinary({**config, "group": group} if group else dict(config))
+    return settings
+
+
+def _plan_resume(
+    output: _Output, sim: Simulation, settings: Mapping[str, Any], identity: dict[str, Any], is_script: bool
+) -> tuple[_Output, dict[str, Any]]:
+    """Check that a stopped run can go on, and return where it is stored and with which identity.
+
+    If the checkpoints of an old release cannot be continued, the run is computed again in another folder.
+    """
+    if output.path is not None and must_recompute(output.path):
+        folder, has_started = redirect(output.path, settings, identity)
+        output = output._replace(out=folder, overwrite=False, resume=has_started)
+        if not has_started:
+            return output, identity
+    continued = check_resumable(output.out, settings, identity, output.allow_changes, output.checkpoint.keep_final)
+    if other := _folder_to_recompute(output.out, sim, is_script):
+        return output._replace(out=other, overwrite=False, resume=False), identity
+    return output, continued
+
+
+def _folder_to_recompute(out: Any, sim: Simulation, is_script: bool) -> Path | None:
+    """Announce and return a new folder if the checkpoint in ``out`` may lack changes in the program's objects."""
+    if load_continuable(out).manifest.get("fedsim") != LACKS_CHANGES:
+        return None
+    lacking = checkpoint_folder(out, sim).doubt(is_script)
+    return announce(out, lacking=lacking) if lacking else None
+
+
+@contextlib.contextmanager
+def _limited_memory(sim: Simulation, limit: float | None, directory: RunDirectory | None) -> Iterator[None]:
+    """Context in which the state of clients beyond ``limit`` bytes is beside the checkpoints, or in temporary files."""
+    if limit is None:
+        yield
+        return
+    folder = None if directory is None else directory.path / "checkpoint"
+    with contextlib.closing(MemoryBudget(limit, folder)) as budget:
+        sim.limit_memory(budget)
+        yield
 
 
 def open_directory(
