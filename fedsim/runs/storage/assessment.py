@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.arrow import from_lists, from_numpy, from_values
+from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING, listed
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, with_architecture
@@ -76,41 +77,62 @@ def site_table(sim: Simulation) -> pa.Table | None:
         return None
     import pyarrow as pa
 
-    count = len(sites.names)
+    count, rows = len(sites.names), _test_rows(sites)
     client, samples = np.full(count, -1), np.zeros(count, dtype=np.int64)
     if sites.of_client is not None:
         client[sites.of_client], samples[sites.of_client] = np.arange(problem.clients), problem.samples
-    order = np.argsort(sites.of_test, kind="stable")
-    _, *rows = np.split(order, np.searchsorted(sites.of_test[order], np.arange(count)))
     sizes = np.array(list(map(len, rows)))
-    metrics = {name: np.full(count, np.nan) for name in metric_columns(problem)}
-    partial: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
-    groups, is_detailed = problem.tested.groups, sim.clients <= JACKKNIFE_SITES or problem.tested.fold is not None
-    detailed = (sizes > 0) & (client >= 0) & is_detailed
+    counts: dict[str, Any] = {"client": client, "samples": samples, "test_samples": sizes}
+    if (groups := problem.tested.groups) is not None:
+        counts["test_groups"] = np.array([len(np.unique(groups[each])) for each in rows])
+
+    has_details = sim.clients <= JACKKNIFE_SITES or problem.tested.fold is not None
+    detailed = (sizes > 0) & (client >= 0) & has_details
+    metrics, jackknifed = _measure_sites(sim, problem, client, rows, detailed)
+    constants = _constant_answers(with_architecture(problem, 0), rows, np.flatnonzero(detailed))
+
+    numbers = counts | metrics | constants | counts  # a metric with the name of a count must not replace it
+    columns = {"natural_client": from_values(sites.names, pa.string())}
+    columns |= {name: from_numpy(values) for name, values in numbers.items()}
+    columns |= {f"jackknife_{name}": from_lists(each) for name, each in jackknifed.items()}
+    table = pa.Table.from_arrays(list(columns.values()), list(columns))
+    return table.slice(count - len(sites.held_out)) if sites.of_client is None else table
+
+
+def _test_rows(sites: Sites) -> list[NDArray[np.int64]]:
+    """Return the rows of the test set that belong to each site."""
+    order = np.argsort(sites.of_test, kind="stable")
+    _of_unknown_sites, *rows = np.split(order, np.searchsorted(sites.of_test[order], np.arange(len(sites.names))))
+    return rows
+
+
+def _measure_sites(
+    sim: Simulation,
+    problem: Supervised,
+    client: NDArray[np.int64],
+    rows: list[NDArray[np.int64]],
+    detailed: NDArray[np.bool_],
+) -> tuple[dict[str, NDArray[np.float64]], dict[str, list[list[float]]]]:
+    """Return each metric at each site, and its jackknife values at the ``detailed`` sites.
+
+    ``client`` and ``rows`` have the client and the test rows of each site.
+    """
+    sizes, groups = np.array(list(map(len, rows))), problem.tested.groups
+    metrics = {name: np.full(len(rows), np.nan) for name in metric_columns(problem)}
+    jackknifed: dict[str, list[list[float]]] = {name: [[] for _ in rows] for name in metrics}
     with sim.evaluation._seeded():
         for own, users, model in _site_models(sim, client):
             assert isinstance(own, Supervised)
             tested, evaluator = users[sizes[users] > 0], evaluator_of(own)
             if len(tested):
                 for name, values in measure_rows(evaluator, model, [rows[each] for each in tested]).items():
-                    metrics.setdefault(name, np.full(count, np.nan))[tested] = values
+                    metrics.setdefault(name, np.full(len(rows), np.nan))[tested] = values
             for site in users[detailed[users]]:
-                parts = jackknife_parts(
-                    rows[site], rows[site] if groups is None else groups[rows[site]], JACKKNIFE_PARTS
-                )
+                units = rows[site] if groups is None else groups[rows[site]]
+                parts = jackknife_parts(rows[site], units, JACKKNIFE_PARTS)
                 for name, without in jackknife(evaluator, model, parts).items():
-                    partial.setdefault(name, [[] for _ in rows])[site] = without
-    numbers: dict[str, Any] = {"client": client, "samples": samples, "test_samples": sizes}
-    if groups is not None:
-        numbers["test_groups"] = np.array([len(np.unique(groups[each])) for each in rows])
-    numbers = (
-        numbers | metrics | _constant_answers(with_architecture(problem, 0), rows, np.flatnonzero(detailed)) | numbers
-    )
-    columns = {"natural_client": from_values(sites.names, pa.string())}
-    columns |= {name: from_numpy(values) for name, values in numbers.items()}
-    columns |= {f"jackknife_{name}": from_lists(each) for name, each in partial.items()}
-    table = pa.Table.from_arrays(list(columns.values()), list(columns))
-    return table.slice(count - len(sites.held_out)) if sites.of_client is None else table
+                    jackknifed.setdefault(name, [[] for _ in rows])[site] = without
+    return metrics, jackknifed
 
 
 def _constant_answers(problem: Supervised, rows: list[NDArray[np.int64]], wanted: NDArray[np.int64]) -> dict[str, Any]:
@@ -155,50 +177,97 @@ def data_entries(sim: Simulation) -> dict[str, Any]:
     return entries if groups is None else entries | {"test_groups": len(np.unique(groups))}
 
 
+class _Classes(NamedTuple):
+    """The classes of a problem."""
+
+    names: list[str]
+    shares: NDArray[np.float64]
+    """The share of each class in the test set."""
+    positive: int | None
+
+    @property
+    def is_rare(self) -> NDArray[np.bool_]:
+        return (self.shares > 0) & (self.shares < RARE / len(self.names))
+
+
 def class_summary(sim: Simulation) -> dict[str, Any]:
     """Return the entries of the summary about classes, and announce classes that the final model never predicts."""
     problem = _assessed(sim)
     if problem is None or problem.targets != "classes":
         return {}
-    names = list(map(str, problem.label_names or ()))
-    entries: dict[str, Any] = {"class_names": names} if names and problem.sites else {}
-    names += map(str, range(len(names), problem.outputs))
-    evaluator = evaluator_of(problem)
-    positive, functions = evaluator.label_fit.positive, [each.function for each in problem.measures().values()]
-    if positive is not None and any(each in OF_POSITIVE_CLASS for each in functions):
-        entries["positive_class"] = names[positive]
-    shares = np.bincount(problem.test_y.numpy(), minlength=len(names)) / len(problem.test_y)
-    is_rare = (shares > 0) & (shares < RARE / len(names))
-    # This costs one more evaluation, which fedsim's balanced sets of images do not need.
-    is_wanted = positive is not None or is_rare.any() or problem.data_summary or brier_score in functions
-    has_one_model = not has_private_parameters(problem) and not architectures_of(problem)
-    model = _server_model(sim) if is_wanted and has_one_model else None
-    if model is None or not any(each in functions for each in _OF_CLASSES):  # other outputs may be no scores of classes
+    evaluator, functions = evaluator_of(problem), [each.function for each in problem.measures().values()]
+    classes = _classes_of(problem, evaluator.label_fit.positive)
+    entries: dict[str, Any] = {}
+    if problem.label_names and problem.sites:
+        entries["class_names"] = list(map(str, problem.label_names))
+    if classes.positive is not None and any(each in OF_POSITIVE_CLASS for each in functions):
+        entries["positive_class"] = classes.names[classes.positive]
+    model = _classifying_model(sim, problem, classes, functions)
+    if model is None:
         return entries
     with sim.evaluation._seeded():
-        probability, predicted, true = class_predictions(evaluator, model, positive)
+        probability, predicted, true = class_predictions(evaluator, model, classes.positive)
     if np.isnan(probability).any():
         return entries
+    entries["calibration"] = _calibration(classes, probability, predicted, true)
+    return entries | _announce_missed_classes(sim, problem, classes, predicted, true)
+
+
+def _classes_of(problem: Supervised, positive: int | None) -> _Classes:
+    names = list(map(str, problem.label_names or ()))
+    names += map(str, range(len(names), problem.outputs))
+    shares = np.bincount(problem.test_y.numpy(), minlength=len(names)) / len(problem.test_y)
+    return _Classes(names, shares, positive)
+
+
+def _classifying_model(sim: Simulation, problem: Supervised, classes: _Classes, functions: list[Any]) -> Tensor | None:
+    """Return the model whose predictions the summary describes, if any. ``functions`` are those of the metrics."""
+    # This costs one more evaluation, which fedsim's balanced sets of images do not need.
+    is_wanted = classes.positive is not None or classes.is_rare.any() or problem.data_summary
+    if not (is_wanted or brier_score in functions) or has_private_parameters(problem) or architectures_of(problem):
+        return None
+    model = _server_model(sim)
+    has_class_scores = any(each in functions for each in _OF_CLASSES)  # other outputs may be no scores of classes
+    return model if has_class_scores else None
+
+
+def _calibration(
+    classes: _Classes, probability: NDArray[Any], predicted: NDArray[np.int64], true: NDArray[np.int64]
+) -> dict[str, Any]:
+    """Return for ten bins of the probability the test rows, the sum of their probabilities, and the observed hits."""
     bins = np.searchsorted(np.linspace(0, 1, 11)[1:-1], probability)
-    weights = {
-        "rows": None,
-        "predicted": probability,
-        "observed": true == (predicted if positive is None else positive),
+    is_hit = true == (predicted if classes.positive is None else classes.positive)
+    return {
+        "rows": np.bincount(bins, minlength=10).tolist(),
+        "predicted": np.bincount(bins, probability, minlength=10).tolist(),
+        "observed": np.bincount(bins, is_hit, minlength=10).tolist(),
+        "of": None if classes.positive is None else classes.names[classes.positive],
     }
-    entries["calibration"] = {name: np.bincount(bins, each, minlength=10).tolist() for name, each in weights.items()}
-    entries["calibration"]["of"] = None if positive is None else names[positive]
+
+
+def _announce_missed_classes(
+    sim: Simulation, problem: Supervised, classes: _Classes, predicted: NDArray[np.int64], true: NDArray[np.int64]
+) -> dict[str, Any]:
+    """Announce the classes that the model never predicts, if that misleads, and return the entries about them."""
     missed, accuracy = np.setdiff1d(true, predicted), float((predicted == true).mean())
-    counts = np.bincount(problem.train_y.numpy(), minlength=len(names))  # the shares in a small test set are noisy
-    is_imbalanced = (is_rare[missed] & (IMBALANCE * counts[missed] <= counts.max())).any()
+    counts = np.bincount(problem.train_y.numpy(), minlength=len(classes.names))  # a small test set has noisy shares
+    is_imbalanced = (classes.is_rare[missed] & (IMBALANCE * counts[missed] <= counts.max())).any()
     # Early models often miss a class, which only misleads if their accuracy looks good.
-    if sim.version and len(missed) and ((is_imbalanced and accuracy >= 0.5) or sim.round >= SETTLED_ROUNDS):
-        entries |= {"never_predicted": [names[each] for each in missed], "majority_share": float(shares.max())}
-        remedy = "train longer" if problem.class_weights else "try problem.class_weights=balanced"
-        remedy = remedy if is_imbalanced else "train longer or tune local.lr"
-        sim.announce(
-            f"the model never predicts the class {listed(entries['never_predicted'])} on the test set: its accuracy is "
-            f"{accuracy:.3f}, and the majority, {listed([names[shares.argmax()]])}, has a share of {shares.max():.3f}; "
-            f"{remedy}, and judge by problem.metrics=balanced_accuracy",
-            "a class that is never predicted",
-        )
-    return entries
+    misleads = (is_imbalanced and accuracy >= 0.5) or sim.round >= SETTLED_ROUNDS
+    if not (sim.version and len(missed) and misleads):
+        return {}
+    if not is_imbalanced:
+        remedy = "train longer or tune local.lr"
+    elif problem.class_weights:
+        remedy = "train longer"
+    else:
+        remedy = "try problem.class_weights=balanced"
+    names = [classes.names[each] for each in missed]
+    majority, share = classes.names[classes.shares.argmax()], classes.shares.max()
+    sim.announce(
+        f"the model never predicts the class {listed(names)} on the test set: its accuracy is {accuracy:.3f}, and the "
+        f"majority, {listed([majority])}, has a share of {share:.3f}; {remedy}, and judge by "
+        "problem.metrics=balanced_accuracy",
+        "a class that is never predicted",
+    )
+    return {"never_predicted": names, "majority_share": float(share)}

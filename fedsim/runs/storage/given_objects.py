@@ -113,36 +113,43 @@ class GivenObjects:
         value, before = self.named[name], self._before[name]
         if name in self._fixed and _fixed(value) != self._fixed[name]:
             raise self.unsaved(name)
-        if (now := _entries(value)) is not None:
-            changed = {key: each for key, each in now.items() if key not in before or before[key] is not each}
-            removed = [key for key in before if key not in now]
-            if isinstance(value, (list, deque)):
-                is_window, earlier = getattr(value, "maxlen", None) is not None, self._rows.get(name, [])
-                if not (is_window or removed or changed.keys() & before.keys()):
-                    if rows := {at: now[at] for at in earlier} | changed:
-                        yield "rows", rows
-                elif earlier or (len(now) > len(before) and not is_window):
-                    raise self.unsaved(name)
-                elif changed or removed:
-                    yield "items", (changed, removed)
-            elif list(now) != [key for key in before | now if key in now]:  # the order has changed
-                yield "entries", (now, list(before), [])
-            elif changed or removed:
-                yield "entries", (changed, removed, [key for key in changed if before.get(key, _NEW) is _NEW])
+        now = _entries(value)
+        if now is not None and isinstance(value, (list, deque)):
+            yield from self._list_changes(name, now)
+        elif now is not None:
+            yield from _entry_changes(before, now)
         elif isinstance(value, set):
             if value != before:
                 yield "members", (value - before, before - value)
         elif name in self._gradients:
-            if name not in self._data or _memory(value) != _memory(self._data[name]):
-                yield "data", value.detach().cpu()  # no copy, because the state may have views of it
-            elif before is None or _state(value) != before:
-                yield "values", value.detach().cpu().clone()
-            if _gradient(value) != self._gradients[name]:
-                yield "gradient", (value.requires_grad, None if value.grad is None else value.grad.detach().cpu())
+            yield from self._tensor_changes(name)
         elif before is None or _state(value) != before:
             if not isinstance(value, np.ndarray):
                 raise self.unsaved(name)
             yield "values", value.copy()
+
+    def _list_changes(self, name: str, now: dict[int, Any]) -> Iterator[tuple[str, Any]]:
+        """Yield the ``rows`` or the ``items`` of a list or a deque, given its present items by position."""
+        before, earlier_rows = self._before[name], self._rows.get(name, [])
+        changed, removed = _changed_and_removed(before, now)
+        is_window = getattr(self.named[name], "maxlen", None) is not None
+        keeps_old_items = not (is_window or removed or changed.keys() & before.keys())
+        if keeps_old_items:
+            if rows := {at: now[at] for at in earlier_rows} | changed:
+                yield "rows", rows
+        elif earlier_rows or (len(now) > len(before) and not is_window):
+            raise self.unsaved(name)
+        elif changed or removed:
+            yield "items", (changed, removed)
+
+    def _tensor_changes(self, name: str) -> Iterator[tuple[str, Any]]:
+        tensor, before = self.named[name], self._before[name]
+        if name not in self._data or _memory(tensor) != _memory(self._data[name]):
+            yield "data", tensor.detach().cpu()  # no copy, because the state may have views of it
+        elif before is None or _state(tensor) != before:
+            yield "values", tensor.detach().cpu().clone()
+        if _gradient(tensor) != self._gradients[name]:
+            yield "gradient", (tensor.requires_grad, None if tensor.grad is None else tensor.grad.detach().cpu())
 
     def unsaved(self, name: str) -> CheckpointError:
         """Return the error for an object with a change that cannot be repeated."""
@@ -231,6 +238,21 @@ class GivenObjects:
         while positions and positions[-1] == len(before) - 1:
             del before[positions.pop()]
         self._rows[name], self._before[name] = positions, before
+
+
+def _entry_changes(before: dict[Any, Any], now: dict[Any, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the ``entries`` of an object: those to set, the keys to remove, and the keys that the run has added."""
+    changed, removed = _changed_and_removed(before, now)
+    if list(now) != [key for key in before | now if key in now]:  # the order has changed
+        yield "entries", (now, list(before), [])
+    elif changed or removed:
+        yield "entries", (changed, removed, [key for key in changed if before.get(key, _NEW) is _NEW])
+
+
+def _changed_and_removed(before: dict[Any, Any], now: dict[Any, Any]) -> tuple[dict[Any, Any], list[Any]]:
+    """Return the entries that are new or refer to another object, and the keys that are gone."""
+    changed = {key: each for key, each in now.items() if key not in before or before[key] is not each}
+    return changed, [key for key in before if key not in now]
 
 
 def _name(owner: str, key: Any) -> str:
