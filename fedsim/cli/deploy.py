@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 from omegaconf import OmegaConf
@@ -57,6 +57,26 @@ NODE_PORT = 9094
 FOLDER = Path("deployment")
 
 
+class _Federation(NamedTuple):
+    """The nodes that a command deploys to."""
+
+    folder: Path
+    nodes: int | None
+    """Their number; None if the setting ``clients`` decides it."""
+    exists: bool
+    """Whether an earlier command has written the folder, so that this one adds a further run."""
+
+
+class _Deployment(NamedTuple):
+    """A checked run, ready to be written for Flower."""
+
+    clients: int
+    reply_bytes: int
+    run_config: dict[str, str]
+    files: dict[str, bytes]
+    out: Path
+
+
 def main(options: argparse.Namespace) -> int:
     """Run the deployment on this machine (``--local``), or print its commands; return the exit status.
 
@@ -72,25 +92,19 @@ def main(options: argparse.Namespace) -> int:
     require_supported()
     read_project(options.app)
     _check_flags(options)
-    folder, nodes = options.folder or FOLDER, options.local
-    if is_further := options.local is None and os.path.isfile(folder / SERVER_COMMANDS):
-        given = {"host": options.host, "port": options.port, "tls": options.tls or None}
-        nodes = read_federation(folder, given, options.trust)["clients"]
-    if nodes is not None and not any(each.startswith("clients=") for each in overrides):
-        overrides.insert(0, f"clients={nodes}")
+    federation = _federation_of(options)
+
     with _importing_from(options.app):
         # Nodes get these warnings with the settings. Those about data and unsent files must stay on this machine.
         with run_warnings() as of_settings:
             warn_of_repeated_keys([each for each in options.overrides if each.startswith(SETTING_PREFIX)])
-            config, choices = compose_command(overrides, ONE_RUN) if run is None else settings_of(run, overrides)
-        if nodes not in (None, config.get("clients")):
-            remedy = f"{folder} has {nodes}, give a new --folder" if is_further else "leave clients out with --local"
-            raise ConfigError(f"clients={config['clients']}: each supernode is a client; {remedy}")
+            config, choices = _composed(run, overrides, federation)
+        _check_clients(config, federation)
         assembly = _checked_assembly(config, choices)
         reply_bytes = largest_reply(assembly.strategy.jobs, assembly.problem.layout)
+
     out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
-    launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes}
-    launch |= {"folder": str(folder.absolute())} if options.local is None else {"nodes": nodes, "tls": options.tls}
+    launch = _launch_settings(options, federation, reply_bytes)
     deployed = DeploymentConfig.parse(_run_config(assembly, out, options, launch))
     files = app_files(options.app, deployed)
     with run_warnings() as of_stored_run:
@@ -100,24 +114,46 @@ def main(options: argparse.Namespace) -> int:
     if of_settings or of_stored_run:
         launch[WARNED] = [*of_settings, *of_stored_run]
     run_config = _run_config(assembly, out, options, launch)
-    if options.local is not None:
+
+    if options.local is None:
+        deployment = _Deployment(assembly.clients, reply_bytes, run_config, files, out)
+        _write_and_instruct(options, federation, deployment, run)
+    else:
         if files.keys() != {PROJECT}:
             print(f"# The nodes get the files {listing(files)}", flush=True)
         run_locally(launch, run_config, out)
-        return 0
-    place = next_run_folder(folder) if is_further else folder
-    with _whole_or_not_at_all(place):
-        if is_further:
-            place.mkdir()
-            write_run_config(place / "run.toml", run_config)
-            text = further_instructions(folder, place, out)
-        else:
-            text = _write_federation(options, folder, assembly.clients, reply_bytes, run_config, out)
-        write_app(place / "app", files)
-    if run is not None:
-        print(one_line(f"# The settings come from {run.path}."))
-    print(one_line(f"# The nodes get the files in {place / 'app'}: ") + listing(files), text, sep="\n")
     return 0
+
+
+def _federation_of(options: argparse.Namespace) -> _Federation:
+    folder = options.folder or FOLDER
+    if options.local is None and os.path.isfile(folder / SERVER_COMMANDS):
+        given = {"host": options.host, "port": options.port, "tls": options.tls or None}
+        return _Federation(folder, read_federation(folder, given, options.trust)["clients"], exists=True)
+    return _Federation(folder, options.local, exists=False)
+
+
+def _composed(run: Run | None, overrides: list[str], federation: _Federation) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the configuration and the choices of a new or a stored run. By default, each node is a client."""
+    if federation.nodes is not None and not any(each.startswith("clients=") for each in overrides):
+        overrides = [f"clients={federation.nodes}", *overrides]
+    return compose_command(overrides, ONE_RUN) if run is None else settings_of(run, overrides)
+
+
+def _check_clients(config: Mapping[str, Any], federation: _Federation) -> None:
+    if federation.nodes not in (None, config.get("clients")):
+        remedy = "leave clients out with --local"
+        if federation.exists:
+            remedy = f"{federation.folder} has {federation.nodes}, give a new --folder"
+        raise ConfigError(f"clients={config['clients']}: each supernode is a client; {remedy}")
+
+
+def _launch_settings(options: argparse.Namespace, federation: _Federation, reply_bytes: int) -> dict[str, Any]:
+    """Return how the processes of a deployment are started, which a resume repeats."""
+    launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes}
+    if options.local is None:
+        return launch | {"folder": str(federation.folder.absolute())}
+    return launch | {"nodes": federation.nodes, "tls": options.tls}
 
 
 def _check_flags(options: argparse.Namespace) -> None:
@@ -208,15 +244,33 @@ def _run_config(assembly: Assembly, out: Path, options: argparse.Namespace, laun
     return run_config
 
 
-def _write_federation(
-    options: argparse.Namespace, folder: Path, clients: int, reply_bytes: int, run_config: dict[str, str], out: Path
-) -> str:
+def _write_and_instruct(
+    options: argparse.Namespace, federation: _Federation, deployment: _Deployment, stored: Run | None
+) -> None:
+    """Write a new federation or a further run, and print the commands that start it on several machines."""
+    place = next_run_folder(federation.folder) if federation.exists else federation.folder
+    with _whole_or_not_at_all(place):
+        if federation.exists:
+            place.mkdir()
+            write_run_config(place / "run.toml", deployment.run_config)
+            text = further_instructions(federation.folder, place, deployment.out)
+        else:
+            text = _write_federation(options, federation.folder, deployment)
+        write_app(place / "app", deployment.files)
+    if stored is not None:
+        print(one_line(f"# The settings come from {stored.path}."))
+    print(one_line(f"# The nodes get the files in {place / 'app'}: ") + listing(deployment.files), text, sep="\n")
+
+
+def _write_federation(options: argparse.Namespace, folder: Path, deployment: _Deployment) -> str:
     """Write the folder of a new federation, and return the commands that start it and its first run."""
     host = check_host("--host", HOST if options.host is None else options.host)
     port = check_int("--port", PORT if options.port is None else options.port, minimum=1, maximum=65535)
-    ports = range(NODE_PORT, NODE_PORT + clients)
-    commands = write_deployment(folder, host, port, ports, reply_bytes, run_config, None, options.tls, True)
-    return instructions(commands, folder, out)
+    ports = range(NODE_PORT, NODE_PORT + deployment.clients)
+    commands = write_deployment(
+        folder, host, port, ports, deployment.reply_bytes, deployment.run_config, None, options.tls, True
+    )
+    return instructions(commands, folder, deployment.out)
 
 
 @contextlib.contextmanager

@@ -199,21 +199,38 @@ def _run_subcommand(given: list[str]) -> int:
         from fedsim.cli import run
 
         return run.complete(given, COMMANDS)
-    if name in ("deploy", "superlink", "supernode") and {"-h", "--help"} & set(given):
+    if name in ("deploy", "superlink", "supernode"):
+        return _run_with_flower(name, given[1:])
+    options, words = _parse(name, given)
+    if options.command is None:
+        _parser().print_help()
+        return 0
+    if name == "run":
+        return _run(options, words)
+    return _call_function(name, options)
+
+
+def _run_with_flower(name: str, words: list[str]) -> int:
+    """Run ``deploy``, ``superlink`` or ``supernode``, given the words after this name."""
+    if {"-h", "--help"} & set(words):
         _parser().parse_args([name, "--help"])  # exits
-    if name in ("deploy", "superlink", "supernode") and find_spec("flwr") is None:
+    if find_spec("flwr") is None:
         raise ConfigError(f"{name}: needs Flower, which is not installed: pip install 'flwr>=1.41,<1.43'")
-    if name in ("superlink", "supernode"):
+    if name != "deploy":
         from fedsim.flower import guard  # starts Flower's program of this name, with access control
 
-        return guard.superlink(given[1:]) if name == "superlink" else guard.supernode(given[1:])
-    if name == "deploy":  # parsed separately, because its flags may stand between the overrides
-        parser = _Parser(prog="fedsim deploy", allow_abbrev=False)
-        deploy_flags.add_arguments(parser)
-        options = parser.parse_intermixed_args(given[1:])
-        from fedsim.cli import deploy
+        return guard.superlink(words) if name == "superlink" else guard.supernode(words)
+    # Parsed separately, because its flags may stand between the overrides.
+    parser = _Parser(prog="fedsim deploy", allow_abbrev=False)
+    deploy_flags.add_arguments(parser)
+    options = parser.parse_intermixed_args(words)
+    from fedsim.cli import deploy
 
-        return deploy.main(options)
+    return deploy.main(options)
+
+
+def _parse(name: str, given: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Return the options of the subcommand ``name``, and the other words, which only ``run`` may have."""
     if name == "resume":  # move the flags to the end, because argparse does not allow them between the overrides
         given = sorted(given, key=lambda word: word in ("--allow-changes", "--trust"))
     options, words = _parser().parse_known_args(given)
@@ -222,11 +239,11 @@ def _run_subcommand(given: list[str]) -> int:
         words = [word for word in words if word.startswith("-")]
     if words and name != "run":
         raise ConfigError(f"unrecognized arguments: {' '.join(words)}")
-    if options.command is None:
-        _parser().print_help()
-        return 0
-    if name == "run":
-        return _run(options, words)
+    return options, words
+
+
+def _call_function(name: str, options: argparse.Namespace) -> int:
+    """Import the function of the subcommand ``name``, and call it with the options."""
     if name in ("report", "plot", "compare"):
         _import_matplotlib(vars(options).pop("style", None))
     # All other options are arguments of the subcommand's function.
@@ -267,7 +284,7 @@ def _parser() -> argparse.ArgumentParser:
     """Return the parser of all subcommands.
 
     ``deploy``, ``superlink`` and ``supernode`` are parsed elsewhere, and are only here for the help text. The other
-    subcommands set ``function`` to ``module:name``. :func:`_run_subcommand` calls this function with the options.
+    subcommands set ``function`` to ``module:name``. :func:`_call_function` calls this function with the options.
     """
     parser = _Parser(
         prog="fedsim",
