@@ -167,12 +167,7 @@ def relabelled_cases(
 ) -> tuple[list[Case], str | None]:
     """Return the cases with new labels of methods and of the varied setting, and the new label of ``baseline``."""
     if labels and cases and (key := cases[0].setting):
-        if isinstance(labels, Mapping):
-            text, labels = labels.get(key), {name: each for name, each in labels.items() if name != key}
-        else:
-            words = [labels] if isinstance(labels, str) else labels
-            labels = [word for word in words if not word.startswith(f"{key}=")]
-            text = next((word.partition("=")[2] for word in reversed(words) if word not in labels), None)
+        text, labels = _split_labels(labels, key)
         if text is not None:
             cases = [replace(each, setting_label=check_setting_label(key, text)) for each in cases]
     methods = {name: runs for case in cases for name, runs in case.groups.items()}
@@ -187,6 +182,15 @@ def relabelled_cases(
         for each in cases
     ]
     return renamed, baseline if baseline in names.values() else names.get(baseline or "", baseline)
+
+
+def _split_labels(labels: Labels, key: str) -> tuple[str | None, Labels]:
+    """Return the user's label for the setting ``key``, if there is one, and the labels of the methods."""
+    if isinstance(labels, Mapping):
+        return labels.get(key), {name: each for name, each in labels.items() if name != key}
+    words = [labels] if isinstance(labels, str) else labels
+    of_methods = [word for word in words if not word.startswith(f"{key}=")]
+    return next((word.partition("=")[2] for word in reversed(words) if word not in of_methods), None), of_methods
 
 
 def check_setting_label(key: str, text: object) -> str:

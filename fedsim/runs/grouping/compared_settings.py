@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from fedsim.legacy.migrations import OLD_BEHAVIOUR
@@ -75,29 +75,15 @@ def _compared(
 def _recorded_settings(records: Mapping[Run, Record]) -> tuple[list[ComparedSettings], list[Evidence]]:
     """Return the settings and the evidence of runs that all have a record."""
     runs = list(records)
-    kinds = {repr(each.implied): (each.called, {"implied": each.implied}) for each in records.values()}
-    complete = Completer(kinds.values())
     commands = [run for run in runs if is_command(run.config)]
-    # The command line has all groups, also those that a run has no use for. Its order of keys is that of the labels.
-    unused = {name: each for run in commands for name, each in run.config.items() if name not in records[run].called}
-    order = [*(commands[0].config if commands else ()), *PYTHON_ORDER]
     commanded = {str(find_setting(records[run].called, f"{name}._target_")) for run in commands for name in PARTS}
     settings, evidence = [], []
-    for run, record in records.items():
-        called = OLD_BEHAVIOUR[""] | unused | (complete(record.called, {}) if len(kinds) > 1 else record.called)
-        values, certain = _flat({key: called[key] for key in order if key in called} | called), {}
-        if record.settings != record.called:
-            for key, value in _flat(record.settings).items():
-                owners = [values.get(f"{name}._target_") for name in with_owners(key.partition(".")[0])]
-                if key not in values or all(str(each) in commanded for each in owners if each):
-                    certain[key] = value
-                elif values[key] != value:  # a label should show the value in effect
-                    certain[f"{key}_given"], values[key] = values[key], value
+    for run, values in _called_settings(records, commands).items():
+        record = records[run]
+        certain = _apply_values_in_effect(values, record, commanded)
         found = {key: each for key, each in flat_settings(record.evidence).items() if key not in values} | certain
         if record.filled and not is_command(run.config):
-            values, found = (
-                {k: v for k, v in one.items() if not is_within(k, record.filled)} for one in (values, found)
-            )
+            values, found = _without(values, record.filled), _without(found, record.filled)
         settings.append(with_hashes(run, values))
         evidence.append(Evidence(run, found, certain, record.changed))
     add_models(runs, settings)
@@ -106,6 +92,41 @@ def _recorded_settings(records: Mapping[Run, Record]) -> tuple[list[ComparedSett
     if 0 < len(commands) < len(runs):
         _join_commands(settings, evidence)
     return settings, evidence
+
+
+def _called_settings(records: Mapping[Run, Record], commands: Sequence[Run]) -> dict[Run, dict[str, Any]]:
+    """Return the arguments of each run's constructors by dotted key, completed by the settings of the other runs."""
+    kinds = {repr(each.implied): (each.called, {"implied": each.implied}) for each in records.values()}
+    complete = Completer(kinds.values())
+    # The command line has all groups, also those that a run has no use for. Its order of keys is that of the labels.
+    unused = {name: each for run in commands for name, each in run.config.items() if name not in records[run].called}
+    order = [*(commands[0].config if commands else ()), *PYTHON_ORDER]
+    values = {}
+    for run, record in records.items():
+        called = OLD_BEHAVIOUR[""] | unused | (complete(record.called, {}) if len(kinds) > 1 else record.called)
+        values[run] = _flat({key: called[key] for key in order if key in called} | called)
+    return values
+
+
+def _apply_values_in_effect(values: dict[str, Any], record: Record, commanded: Collection[str]) -> dict[str, Any]:
+    """Replace the given ``values`` by those in effect, and return what ``values`` then lacks, as certain evidence.
+
+    The values of ``commanded`` classes, which runs of the command line have, stay as they were given.
+    """
+    certain: dict[str, Any] = {}
+    if record.settings == record.called:
+        return certain
+    for key, value in _flat(record.settings).items():
+        owners = [values.get(f"{name}._target_") for name in with_owners(key.partition(".")[0])]
+        if key not in values or all(str(each) in commanded for each in owners if each):
+            certain[key] = value
+        elif values[key] != value:  # a label should show the value in effect
+            certain[f"{key}_given"], values[key] = values[key], value
+    return certain
+
+
+def _without(values: Mapping[str, Any], keys: Collection[str]) -> dict[str, Any]:
+    return {key: each for key, each in values.items() if not is_within(key, keys)}
 
 
 def _join_commands(settings: list[ComparedSettings], evidence: Sequence[Evidence]) -> None:

@@ -11,7 +11,7 @@ import json
 import math
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,6 +51,8 @@ Runs = Source | Iterable[Source] | Mapping[str, Source | Iterable[Source]]
 
 Labels = Mapping[str, str] | Sequence[str]
 """New labels by the label of a group or the name of its strategy; or words ``GROUP=TEXT``, as ``--label`` takes."""
+
+_Compared = Mapping[Run, tuple[ComparedSettings, Evidence]]
 
 MOST_KEYS = 8
 """The number of keys that a warning names."""
@@ -100,33 +102,54 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
         ConfigError: if a directory does not exist, or there is no run.
     """
 
-    def load(sources: Source | Iterable[Source]) -> list[Run]:
-        sources = [sources] if isinstance(sources, str | os.PathLike | Run) else list(sources)
+    def load(given: Source | Iterable[Source]) -> list[Run]:
+        sources = _as_list(given)
         directories = [source for source in sources if not isinstance(source, Run)]
         return [source for source in sources if isinstance(source, Run)] + load_all(directories, warn, unfinished)
 
     if isinstance(runs, Mapping):
         groups = {str(label): loaded for label, sources in runs.items() if (loaded := load(sources))}
     else:
-        runs = [runs] if isinstance(runs, str | os.PathLike | Run) else list(runs)
-        failed = {run for run in runs if isinstance(run, ListedRun) and run.failed}
-        if failed and (complete := [run for run in runs if run not in failed]):
-            runs = complete
-        lists = [None if isinstance(each, Run) else listed_groups(Path(each)) for each in runs]
-        others = [each for each, listed in zip(runs, lists, strict=True) if listed is None]
-        found = readable(load(others), warn)
-        groups = group([run for run in found if not isinstance(run, ListedRun)], warn)
-        of_studies = [run for run in found if isinstance(run, ListedRun)]
-        is_one_study = len(of_studies) == len(runs) and len({run.study for run in of_studies}) == 1
-        for run in {(run.label, run.path): run for run in of_studies}.values():  # a run counts once
-            groups.setdefault(run.label if is_one_study else f"{run.label}, {run.study}", []).append(run)
-        for folder, listed in zip(runs, lists, strict=True):
-            for label, sources in (listed or {}).items():
-                if loaded := readable(load(sources), warn):
-                    groups[label if len(runs) == 1 else f"{label}, {folder}"] = loaded
+        runs = _without_failed(_as_list(runs))
+        groups = _groups_of_sources(runs, load, warn)
     if not groups:
         raise ConfigError(f"{' '.join(map(str, runs))}: no run found (a run has a config.yaml)")
     return groups
+
+
+def _as_list(sources: Source | Iterable[Source]) -> list[Source]:
+    return [sources] if isinstance(sources, str | os.PathLike | Run) else list(sources)
+
+
+def _without_failed(sources: list[Source]) -> list[Source]:
+    """Return the sources other than the failed runs of studies, or all sources if there are no others."""
+    failed = {each for each in sources if isinstance(each, ListedRun) and each.failed}
+    if not failed:
+        return sources
+    return [each for each in sources if each not in failed] or sources
+
+
+def _groups_of_sources(
+    sources: list[Source], load: Callable[[Iterable[Source]], list[Run]], warn: Warn
+) -> dict[str, list[Run]]:
+    """Group the runs of studies as these have listed them, and all other runs by their settings."""
+    lists = [None if isinstance(each, Run) else listed_groups(Path(each)) for each in sources]
+    others = [each for each, listed in zip(sources, lists, strict=True) if listed is None]
+    found = readable(load(others), warn)
+    groups = group([run for run in found if not isinstance(run, ListedRun)], warn)
+    _add_runs_of_studies(groups, [run for run in found if isinstance(run, ListedRun)], len(sources))
+    for folder, listed in zip(sources, lists, strict=True):
+        for label, directories in (listed or {}).items():
+            if loaded := readable(load(directories), warn):
+                groups[label if len(sources) == 1 else f"{label}, {folder}"] = loaded
+    return groups
+
+
+def _add_runs_of_studies(groups: dict[str, list[Run]], runs: Sequence[ListedRun], source_count: int) -> None:
+    """Add runs that were loaded from studies. Their labels name the study, unless all sources are runs of one."""
+    is_one_study = len(runs) == source_count and len({run.study for run in runs}) == 1
+    for run in {(run.label, run.path): run for run in runs}.values():  # a run counts once
+        groups.setdefault(run.label if is_one_study else f"{run.label}, {run.study}", []).append(run)
 
 
 def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run]]:
@@ -140,51 +163,76 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
         warn: receives a line about each run that is left out, and about runs with different versions, code or
             processors, because the same seed may lead to different results then.
     """
-    by_settings: dict[tuple[str, int], tuple[ComparedSettings, list[Run]]] = {}
-    by_seed: dict[tuple[str, str], list[Run]] = defaultdict(list)
     runs = list(runs)
     compared = settings_and_evidence(runs)
-    texts = {run: json.dumps(settings.values, sort_keys=True, default=str) for run, (settings, _) in compared.items()}
-    named = {(group_name(run), run_key(run), texts[run]) for run in runs if group_name(run) and run.finished}
-    divided = {name for (name, _), count in Counter(each[:2] for each in named).items() if count > 1}
-    for name in sorted(divided):
-        warn(f"group={name}: has different runs with the same seed, so it is divided by their settings")
-    for run in runs:
-        settings, name = compared[run][0], group_name(run)
-        key = repr(name) + ("" if name and name not in divided else texts[run])
-        key += "" if run.finished else str(run.path)
-        twins = by_seed[key, run_key(run)]
-        twin = next((each for each in twins if _is_repetition(each, run)), None)
-        if twin is None:
-            by_settings.setdefault((key, len(twins)), (settings, []))[1].append(run)
-            twins.append(run)
-            continue
-        remark = f", though they differ in {' and '.join(names)}" if (names := _different_hashes(twin, run)) else ""
-        warn(f"same configuration and seed {run.seed} twice: {twin.path} kept, {run.path} left out{remark}")
-    members = [each for _, each in by_settings.values()]
-    for each in members:  # the first run names the method, and only the command line has the names of presets
-        if len({str(run.manifest.get("strategy")) for run in each}) > 1:
-            each.sort(key=lambda run: is_from_python(run.config))
-    groups = dict(zip(automatic_labels(members, [each for each, _ in by_settings.values()]), members, strict=True))
-    if any(number for _, number in by_settings):
+    by_key = _without_repetitions(runs, _group_keys(runs, compared, warn), warn)
+    groups = _labelled(list(by_key.values()), compared)
+    if any(number for _, number in by_key):
         warn(
             "some runs have equal settings and seeds but different results, so their groups are numbered (#2); give "
             "each method its own group=NAME, or pass a mapping such as "
             '{"narrow": runs, "wide": others}'
         )
-    by_partition = [label for label, each in groups.items() if each[1:] and has_partition_by_seed(compared[each[0]][0])]
-    if by_partition:
-        warn(
-            f"{named_groups(sorted(by_partition))}: each seed has its own partition of the same examples, and the runs "
-            "are averaged as seeds; to keep partitions apart, give each its own group=NAME"
-        )
+    _warn_of_own_partitions(groups, compared, warn)
     for line in (*_averaged_differences(groups, compared), *origin_warnings(groups)):
         warn(line)
     order = sorted(groups, key=lambda label: (is_reference(groups[label][0]), sort_key(label)))
     return {label: groups[label] for label in order}
 
 
-def _averaged_differences(groups: Groups, compared: Mapping[Run, tuple[ComparedSettings, Evidence]]) -> list[str]:
+def _group_keys(runs: Sequence[Run], compared: _Compared, warn: Warn) -> dict[Run, str]:
+    """Return a text that the runs of a group share: the name that the user has given, or else the settings."""
+    texts = {run: json.dumps(settings.values, sort_keys=True, default=str) for run, (settings, _) in compared.items()}
+    named = {(group_name(run), run_key(run), texts[run]) for run in runs if group_name(run) and run.finished}
+    divided = {name for (name, _), count in Counter(each[:2] for each in named).items() if count > 1}
+    for name in sorted(divided):
+        warn(f"group={name}: has different runs with the same seed, so it is divided by their settings")
+    keys = {}
+    for run in runs:
+        name = group_name(run)
+        keys[run] = repr(name)
+        if not name or name in divided:
+            keys[run] += texts[run]
+        if not run.finished:
+            keys[run] += str(run.path)
+    return keys
+
+
+def _without_repetitions(runs: Sequence[Run], keys: Mapping[Run, str], warn: Warn) -> dict[tuple[str, int], list[Run]]:
+    """Return the runs by key and number. A run with the key and seed of another, but other results, gets the next."""
+    by_key: dict[tuple[str, int], list[Run]] = {}
+    by_seed: dict[tuple[str, str], list[Run]] = defaultdict(list)
+    for run in runs:
+        twins = by_seed[keys[run], run_key(run)]
+        twin = next((each for each in twins if _is_repetition(each, run)), None)
+        if twin is None:
+            by_key.setdefault((keys[run], len(twins)), []).append(run)
+            twins.append(run)
+        else:
+            hashes = _different_hashes(twin, run)
+            remark = f", though they differ in {' and '.join(hashes)}" if hashes else ""
+            warn(f"same configuration and seed {run.seed} twice: {twin.path} kept, {run.path} left out{remark}")
+    return by_key
+
+
+def _labelled(groups: Sequence[list[Run]], compared: _Compared) -> dict[str, list[Run]]:
+    settings = [compared[runs[0]][0] for runs in groups]
+    for runs in groups:  # the first run names the method, and only the command line has the names of presets
+        if len({str(run.manifest.get("strategy")) for run in runs}) > 1:
+            runs.sort(key=lambda run: is_from_python(run.config))
+    return dict(zip(automatic_labels(groups, settings), groups, strict=True))
+
+
+def _warn_of_own_partitions(groups: Groups, compared: _Compared, warn: Warn) -> None:
+    labels = [label for label, runs in groups.items() if len(runs) > 1 and has_partition_by_seed(compared[runs[0]][0])]
+    if labels:
+        warn(
+            f"{named_groups(sorted(labels))}: each seed has its own partition of the same examples, and the runs "
+            "are averaged as seeds; to keep partitions apart, give each its own group=NAME"
+        )
+
+
+def _averaged_differences(groups: Groups, compared: _Compared) -> list[str]:
     """Return a line with the keys in which the runs of a group differ: evidence, or settings if the user named it."""
     labels: dict[tuple[str, bool], list[str]] = defaultdict(list)
     for label, runs in sorted(groups.items()):

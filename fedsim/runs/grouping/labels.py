@@ -90,21 +90,40 @@ def distinguishing_settings(
     firsts, unused = [runs[0] for runs in groups], [unused_keys(runs) for runs in groups]
     texts: list[dict[str, str]] = [{} for _ in groups]
     for key in dict.fromkeys(replaced.get(key, key) for key in keys):
-        values = [repr(each.kind(key)) if key in parts else each.as_json(key) for each in settings]
-        if len(set(values)) == 1:
-            continue
-        circles = [_circles(key, run, own, parts) for run, own in zip(firsts, settings, strict=True)]
-        # A part from Python is named as the command line names its class.
-        chosen = {value: run for value, run in zip(values, firsts, strict=True) if not is_from_python(run.config)}
-        values_in = defaultdict(set)
-        for value, own_circles in zip(values, circles, strict=True):
-            for circle in own_circles:
-                values_in[circle].add(value)
-        for index, (run, own) in enumerate(zip(firsts, settings, strict=True)):
-            if any(len(values_in[circle]) > 1 for circle in circles[index]) and not is_within(key, unused[index]):
-                named = chosen.get(values[index], run) if is_from_python(run.config) and key != "strategy" else run
-                texts[index][key] = short_name(key, own, named) if key in parts else own.as_text(key)
+        for index, text in _distinguishing_texts(key, firsts, settings, unused, parts).items():
+            texts[index][key] = text
     return texts
+
+
+def _distinguishing_texts(
+    key: str, runs: Sequence[Run], settings: Sequence[ComparedSettings], unused: Sequence[set[str]], parts: set[str]
+) -> dict[int, str]:
+    """Return the text of one setting or part for each group that it distinguishes, by the position of the group.
+
+    ``runs``, ``settings`` and ``unused`` have one item for each group. ``parts`` is as in :func:`_circles`.
+    """
+    values = [repr(each.kind(key)) if key in parts else each.as_json(key) for each in settings]
+    if len(set(values)) == 1:
+        return {}
+    circles = [_circles(key, run, own, parts) for run, own in zip(runs, settings, strict=True)]
+    mixed = _mixed_circles(values, circles)
+    # A part from Python is named as the command line names its class.
+    chosen = {value: run for value, run in zip(values, runs, strict=True) if not is_from_python(run.config)}
+    texts = {}
+    for index, (run, own) in enumerate(zip(runs, settings, strict=True)):
+        if not mixed.isdisjoint(circles[index]) and not is_within(key, unused[index]):
+            named = chosen.get(values[index], run) if is_from_python(run.config) and key != "strategy" else run
+            texts[index] = short_name(key, own, named) if key in parts else own.as_text(key)
+    return texts
+
+
+def _mixed_circles(values: Sequence[str], circles: Sequence[list[tuple[Any, ...]]]) -> set[tuple[Any, ...]]:
+    """Return the circles whose groups differ in a setting, given its value and the :func:`_circles` of each group."""
+    values_in = defaultdict(set)
+    for value, own_circles in zip(values, circles, strict=True):
+        for circle in own_circles:
+            values_in[circle].add(value)
+    return {circle for circle, found in values_in.items() if len(found) > 1}
 
 
 def _circles(key: str, run: Run, settings: ComparedSettings, parts: Collection[str]) -> list[tuple[Any, ...]]:

@@ -28,41 +28,66 @@ def named_groups(labels: Sequence[str]) -> str:
 
 def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
     """Return a warning for each version or processor in which runs differ; only one if they differ in fedsim's code."""
-    warnings: list[str] = []
     groups = dict(sorted(groups.items()))  # the same lines for any order, so that a report has each once
-    within: dict[str, list[str]] = {}  # the groups whose runs differ, by the name of the entry
+    all_runs = [run for runs in groups.values() for run in runs]
+    warnings: list[str] = []
     for label, runs in groups.items():
         if hashes := _different_data(runs):
             warnings.append(f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})")
-        for name in _differences([_origin(run) for run in runs]):
-            within.setdefault(name, []).append(label)
-    all_runs = [run for runs in groups.values() for run in runs]
     for name, commits in _versions_of(all_runs, "hub_commit", "model.name", "model.revision").items():
         warnings.append(f"runs differ in the hub's commit of {name} ({commits}); set model.revision to one commit")
     warnings += _rewritten(all_runs)
-    origins = [_origin(run) for run in all_runs]
-    texts = _differences(origins)
-    if "code" in texts and "code" not in within:
-        # Runs with classes of users always differ in code, so only runs without such classes are compared.
-        del texts["code"]
-        fedsim_runs = filter(_has_only_fedsim_classes, (runs[0] for runs in groups.values()))
-        texts |= _differences([{"code": _origin(run).get("code")} for run in fedsim_runs])
-    # A script that starts one method after the other is among the files of its runs, and differs on purpose.
-    of_commands = [run for run in all_runs if not is_from_python(run.config)]
-    if files := sorted({name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)}):
-        texts["code"] = f"{texts.get('code', 'code')} of {', '.join(files)}"
-    # Another release comes with other code, formats and often other libraries, which is one fact for the reader.
-    releases = [len({str(each[key]) for each in origins if key in each}) for key in ("fedsim", "code") if key in texts]
-    for names in [list(texts)] if max(releases, default=1) > 1 else [[name] for name in texts]:
-        labels = list(dict.fromkeys(label for name in names for label in within.get(name, ())))
-        subject = f"{named_groups(labels)}: runs" if labels else "groups"
-        warnings.append(f"{subject} differ in {', '.join(texts[name] for name in names)}")
+    warnings += _version_warnings(groups, all_runs)
     if mixed := [label for label, runs in groups.items() if _mixes_kinds_of_rounds(runs)]:
         warnings.append(
             f"{named_groups(mixed)}: the first release counted `cohort` updates as a round, and later ones count "
             "the server's rounds; for equal work, set updates= instead of rounds="
         )
     return warnings
+
+
+def _version_warnings(groups: Mapping[str, Sequence[Run]], all_runs: Sequence[Run]) -> list[str]:
+    """Return the warnings about releases, libraries, processors and code."""
+    origins, within = [_origin(run) for run in all_runs], _mixed_groups(groups)
+    texts = _differences(origins)
+    if "code" in texts and "code" not in within:
+        # Runs with classes of users always differ in code, so only runs without such classes are compared.
+        del texts["code"]
+        fedsim_runs = filter(_has_only_fedsim_classes, (runs[0] for runs in groups.values()))
+        texts |= _differences([{"code": _origin(run).get("code")} for run in fedsim_runs])
+    if files := _edited_files(groups, all_runs):
+        texts["code"] = f"{texts.get('code', 'code')} of {', '.join(files)}"
+    # Another release comes with other code, formats and often other libraries, which is one fact for the reader.
+    if any(name in texts and _has_several(name, origins) for name in ("fedsim", "code")):
+        return [_difference_line(texts, within)]
+    return [_difference_line({name: text}, within) for name, text in texts.items()]
+
+
+def _mixed_groups(groups: Mapping[str, Sequence[Run]]) -> dict[str, list[str]]:
+    """Return the labels of the groups whose own runs differ in an entry of their origin, by the entry's name."""
+    within: dict[str, list[str]] = {}
+    for label, runs in groups.items():
+        for name in _differences([_origin(run) for run in runs]):
+            within.setdefault(name, []).append(label)
+    return within
+
+
+def _edited_files(groups: Mapping[str, Sequence[Run]], all_runs: Sequence[Run]) -> list[str]:
+    """Return the user's files that differ within a group, or between runs of the command line."""
+    # A script that starts one method after the other is among the files of its runs, and differs on purpose.
+    of_commands = [run for run in all_runs if not is_from_python(run.config)]
+    return sorted({name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)})
+
+
+def _has_several(name: str, origins: Sequence[Mapping[str, Any]]) -> bool:
+    return len({str(each[name]) for each in origins if name in each}) > 1
+
+
+def _difference_line(texts: Mapping[str, str], within: Mapping[str, Sequence[str]]) -> str:
+    """Return one warning about some :func:`_differences`, given the :func:`_mixed_groups`."""
+    labels = list(dict.fromkeys(label for name in texts for label in within.get(name, ())))
+    subject = f"{named_groups(labels)}: runs" if labels else "groups"
+    return f"{subject} differ in {', '.join(texts.values())}"
 
 
 def _different_data(runs: Sequence[Run]) -> set[str]:

@@ -83,28 +83,27 @@ def compare_pair(ours: Sample, theirs: Sample, *, relative: bool, larger_is_bett
     common = [seed for seed in ours if seed in theirs]
     is_paired = 2 * len(common) > min(len(ours), len(theirs))
     if is_paired:
-        telling = [seed for seed in common if not (ours[seed].missed and theirs[seed].missed)]
-        first, second = [ours[seed] for seed in telling], [theirs[seed] for seed in telling]
+        first, second = _telling(ours, theirs, common)
         meetings = list(zip(first, second, strict=True))
+        seeds, (wins, losses) = len(common), _wins_and_losses(first, second, larger_is_better)
     else:
         first, second = list(ours.values()), list(theirs.values())
         meetings = [(a, b) for a in first for b in second if not (a.missed and b.missed)]
-    seeds = len(common) if is_paired else 0
+        seeds = wins = losses = 0
     if not meetings:
         return Pair(Estimate(math.nan, math.nan, math.nan), 0, 0, seeds, 1.0)
-    mean, error, freedom = (_paired if is_paired else _unpaired)(_scaled(first, relative), _scaled(second, relative))
+
+    mean_difference = _paired if is_paired else _unpaired
+    mean, error, freedom = mean_difference(_scaled(first, relative), _scaled(second, relative))
     result = _estimate(mean, error, freedom, relative, bound_of(first, second))
-    wins = sum(_beats(a, b, larger_is_better) for a, b in meetings) if is_paired else 0
-    losses = sum(_beats(b, a, larger_is_better) for a, b in meetings) if is_paired else 0
-    # A run that ended without the target before the other one reached it only seems to be ahead.
-    ahead = meetings if mean < 0 else [(b, a) for a, b in meetings]
-    if math.isnan(error) or any(a.missed and a.value < b.value for a, b in ahead):
+    if math.isnan(error) or _only_seems_ahead(meetings, mean):
         return Pair(result, wins, losses, seeds, 1.0)
+
     count = min(len(first), len(second))
     error = max(error, _rounding(first, second, relative) / math.sqrt(count))
     if mean and _is_same_gap_twice(count, mean, error):
         return Pair(result._replace(low=math.nan, high=math.nan), wins, losses, seeds, 1.0)
-    t = abs(mean) / error if error else math.inf if mean else 0.0
+    t = _t_value(mean, error)
     return Pair(result, wins, losses, seeds, float(2 * stdtr(freedom, -t)), t / math.sqrt(count))
 
 
@@ -142,6 +141,12 @@ def seeds_needed(effect: float, comparisons: int = 1) -> int | None:
     return int(enough[0]) if enough.size else None
 
 
+def _telling(ours: Sample, theirs: Sample, common: Sequence[str]) -> tuple[list[Value], list[Value]]:
+    """Return the numbers of both methods for the ``common`` seeds, except those with which both have missed."""
+    seeds = [seed for seed in common if not (ours[seed].missed and theirs[seed].missed)]
+    return [ours[seed] for seed in seeds], [theirs[seed] for seed in seeds]
+
+
 def _scaled(values: Sequence[Value], relative: bool) -> np.typing.NDArray[np.float64]:
     numbers = np.array([each.value for each in values], dtype=np.float64)
     return np.log(numbers) if relative else numbers
@@ -174,6 +179,25 @@ def _estimate(
     with np.errstate(over="ignore"):  # two seeds may give an infinite end
         value, low, high = map(float, np.exp(ends) if relative else ends)
     return Estimate(value, low, high, bound)
+
+
+def _t_value(mean: float, error: float) -> float:
+    if error:
+        return abs(mean) / error
+    return math.inf if mean else 0.0
+
+
+def _only_seems_ahead(meetings: Sequence[tuple[Value, Value]], mean: float) -> bool:
+    """Return whether a run of the cheaper method ended without the target before the other one reached it."""
+    ahead = meetings if mean < 0 else [(b, a) for a, b in meetings]
+    return any(a.missed and a.value < b.value for a, b in ahead)
+
+
+def _wins_and_losses(ours: Sequence[Value], theirs: Sequence[Value], larger_is_better: bool) -> tuple[int, int]:
+    """Return with how many seeds the first method is better, and with how many the second."""
+    wins = sum(_beats(a, b, larger_is_better) for a, b in zip(ours, theirs, strict=True))
+    losses = sum(_beats(b, a, larger_is_better) for a, b in zip(ours, theirs, strict=True))
+    return wins, losses
 
 
 def _beats(ours: Value, theirs: Value, larger_is_better: bool) -> bool:

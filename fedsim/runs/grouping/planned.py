@@ -14,12 +14,13 @@ from fedsim.runs.grouping.paired import (
     Estimate,
     Sample,
     Value,
-    _beats,
     _estimate,
     _is_same_gap_twice,
     _paired,
     _rounding,
     _scaled,
+    _telling,
+    _wins_and_losses,
     bound_of,
 )
 
@@ -73,27 +74,32 @@ def judge(
     """
     ours, theirs = _finite(method), _finite(rival)
     common = [seed for seed in ours if seed in theirs]
-    telling = [seed for seed in common if not (ours[seed].missed and theirs[seed].missed)]
-    first, second = [ours[seed] for seed in telling], [theirs[seed] for seed in telling]
+    first, second = _telling(ours, theirs, common)
     relative, alpha = relative and all(each.value > 0 for each in (*first, *second)), ALPHA / comparisons
-    effect = _lead(*((first, second) if larger_is_better else (second, first)), relative, alpha)
+    effect = _lead(first, second, relative, alpha) if larger_is_better else _lead(second, first, relative, alpha)
     if not math.isnan(effect.low):
         if flawed[0] or len(theirs) > len(common) or any(each.missed for each in first):
             effect = effect._replace(low=0.0 if relative else -math.inf)
         if flawed[1] or len(ours) > len(common) or any(each.missed for each in second):
             effect = effect._replace(high=math.inf)
-    outcome: Finding = (
-        "confirmed" if effect.low > relative else "contradicted" if effect.high < relative else "undecided"
-    )
-    wins = sum(_beats(a, b, larger_is_better) for a, b in zip(first, second, strict=True))
-    losses = sum(_beats(b, a, larger_is_better) for a, b in zip(first, second, strict=True))
-    return Judgement(outcome, effect, relative, 1 - alpha, wins, losses, len(common), len(common) - len(telling))
+    wins, losses = _wins_and_losses(first, second, larger_is_better)
+    both_missed = len(common) - len(first)
+    return Judgement(_finding(effect, relative), effect, relative, 1 - alpha, wins, losses, len(common), both_missed)
 
 
 def claim_outcome(judgements: Iterable[Judgement]) -> Finding:
     """Return ``confirmed`` if all comparisons of a claim are, ``contradicted`` if one is, and else ``undecided``."""
     outcomes = {each.outcome for each in judgements}
     return "contradicted" if "contradicted" in outcomes else "confirmed" if outcomes == {"confirmed"} else "undecided"
+
+
+def _finding(lead: Estimate, relative: bool) -> Finding:
+    tie = 1.0 if relative else 0.0
+    if lead.low > tie:
+        return "confirmed"
+    if lead.high < tie:
+        return "contradicted"
+    return "undecided"
 
 
 def _finite(numbers: Sample | Iterable[float | Value]) -> dict[str, Value]:
