@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import pandas as pd
 import torch
@@ -64,6 +64,21 @@ class TrainedRun(Protocol):
     def clients(self) -> pd.DataFrame: ...  # noqa: D102
 
 
+_USE_CPU = "predict with --device cpu"
+
+
+class _Predictor(NamedTuple):
+    """A trained module, and what turns new examples into its inputs."""
+
+    module: nn.Module
+    model: Any
+    """The problem's argument ``model``, from which the module was built."""
+    encoding: Encoding
+    interface: ModelInterface
+    collate: Any
+    device: torch.device
+
+
 def predict(
     run: TrainedRun, inputs: Any, best: bool, client: Any, module: Any, data: Any, trust: bool, device: Any = None,
     id_column: str | None = None, architecture: int | None = None,
@@ -73,6 +88,7 @@ def predict(
     remembered: Remembered = run.in_memory.get("remembered") or Remembered(None)
     saved = remembered.saved or (None if run.path is None else read_saved(run.path))
     _check_predicts(run, saved, data)
+
     given, trust = remembered.model if module is None else module, trust or remembered.saved is not None
     architecture = _architecture(run, saved, client, architecture)
     model = None if is_parity(run.config) else model_of(run.config, saved, given, trust, run.path, architecture)
@@ -82,36 +98,67 @@ def predict(
         saved = saved_from_data(run.config, run.manifest, model, data, trust, _name(run))
     encoding, interface = saved.encoding, saved.interface if architecture is None else saved.architectures[architecture]
     assert interface is not None
+
     tensors = _tensors(run, interface, best, client)
     if architecture is not None and client is None:
-        prefix = f"{architecture}."
-        tensors = {name.removeprefix(prefix): each for name, each in tensors.items() if name.startswith(prefix)}
-    built = without_hub_kernels(build_module(model, encoding, interface, run.config))
-    is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
-    load_weights(built, tensors, run.manifest, _name(run), is_trained)
-    remedy = "predict with --device cpu"
+        tensors = _of_architecture(tensors, architecture)
+    trained = _trained_module(run, model, encoding, interface, tensors)
     if place.type != "cpu":
-        built = copy_to_device(built, place, remedy)
+        trained = copy_to_device(trained, place, _USE_CPU)
+
     try:
         ids = None if id_column is None else ids_of(inputs, encoding, id_column)
-        with (
-            evaluation_mode(built),
-            reproducible(place),
-            _following(model, built),
-            needing_memory(place, "a batch", remedy),
-        ):
-            if interface.texts and encoding.targets == "sequence":
-                table, files = predict_texts(built, model, inputs, encoding, interface)
-            else:
-                batches, files = read_inputs(inputs, encoding, interface, model, remembered.collate)
-                outputs = ((_outputs(built, each, encoding, interface, place), each) for each in batches)
-                parts = [predicted_table(values, encoding, interface, each) for values, each in outputs]
-                table = pd.concat(parts, ignore_index=True)
-    except ConfigError as error:  # the readers name files and remedies by the settings of a run
-        line = str(error).removeprefix("data.path=")
-        if re.search(r"data\.\w+=", line):
-            line += " (settings of data are for training; to predict, correct the file)"
-        raise ConfigError(line) from error.__cause__
+        table, files = _predictions(_Predictor(trained, model, encoding, interface, remembered.collate, place), inputs)
+    except ConfigError as error:
+        raise ConfigError(_about_new_inputs(error)) from error.__cause__
+    _identify_rows(table, inputs, files, id_column, ids)
+    return table
+
+
+def _of_architecture(tensors: Mapping[str, Tensor], architecture: int) -> dict[str, Tensor]:
+    """Return one architecture's state dict, given that of all."""
+    prefix = f"{architecture}."
+    return {name.removeprefix(prefix): each for name, each in tensors.items() if name.startswith(prefix)}
+
+
+def _trained_module(
+    run: TrainedRun, model: Any, encoding: Encoding, interface: ModelInterface, tensors: Mapping[str, Tensor]
+) -> nn.Module:
+    module = without_hub_kernels(build_module(model, encoding, interface, run.config))
+    is_trained = isinstance(model, HuggingFace) and run.path is not None and Path(model.name) == run.path / "pretrained"
+    load_weights(module, tensors, run.manifest, _name(run), is_trained)
+    return module
+
+
+def _predictions(predictor: _Predictor, inputs: Any) -> tuple[pd.DataFrame, list[str] | None]:
+    """Return a row for each example, and the file of each if there are several."""
+    module, model, encoding, interface, collate, device = predictor
+    with (
+        evaluation_mode(module),
+        reproducible(device),
+        _following(model, module),
+        needing_memory(device, "a batch", _USE_CPU),
+    ):
+        if interface.texts and encoding.targets == "sequence":
+            return predict_texts(module, model, inputs, encoding, interface)
+        batches, files = read_inputs(inputs, encoding, interface, model, collate)
+        outputs = ((_outputs(module, each, encoding, interface, device), each) for each in batches)
+        parts = [predicted_table(values, encoding, interface, each) for values, each in outputs]
+        return pd.concat(parts, ignore_index=True), files
+
+
+def _about_new_inputs(error: ConfigError) -> str:
+    """Return the message of a reader for a prediction. Readers name files and remedies by the settings of a run."""
+    line = str(error).removeprefix("data.path=")
+    if re.search(r"data\.\w+=", line):
+        line += " (settings of data are for training; to predict, correct the file)"
+    return line
+
+
+def _identify_rows(
+    table: pd.DataFrame, inputs: Any, files: list[str] | None, id_column: str | None, ids: list[Any] | None
+) -> None:
+    """Give the predictions the files, the ids and the index of their examples."""
     if files is not None:
         table.insert(0, "file", files)
     if ids is not None:
@@ -120,7 +167,6 @@ def predict(
         table.insert(0, id_column, ids)
     if isinstance(inputs, (pd.DataFrame, pd.Series)) and len(inputs) == len(table):
         table.index = inputs.index
-    return table
 
 
 def _device_of(run: TrainedRun) -> str:

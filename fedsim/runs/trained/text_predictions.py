@@ -65,37 +65,54 @@ def _examples(given: Any, encoding: Encoding, task: str, count: int) -> list[Any
     if not task:
         return ["\n".join(each.values()) for each in _texts(given, encoding, count)]
     inputs, names = encoding.inputs, [str(each) for each in as_list(encoding.inputs.get("text"))]
-    is_file = isinstance(given, (str, os.PathLike)) and os.path.isfile(given)
-    given = Path(given) if is_file and new_conll(Path(given), inputs) is not None else _lines_or_given(given, encoding)
-    if not isinstance(given, (os.PathLike, pd.DataFrame, Mapping)):
-        given = list(given)
-        if (
-            task != "tags"
-            and given
-            and isinstance(given[0], Mapping)
-            and "role" in given[0]
-            and names[0] not in given[0]
-        ):
-            given = [given]
+    given = _table_or_list(given, encoding, task, names)
     table, context = None, {key: str(inputs[key]) for key in CONTEXT if key in inputs}
-    if isinstance(given, list) and not (given and isinstance(given[0], Mapping)):
+    if isinstance(given, list) and not _has_mappings(given):
         examples = [_example(each, task) for each in given]
     else:
         rows = Path(given) if isinstance(given, os.PathLike) else _rows(given, names)
         table = read_new_rows(rows, inputs, names, [*names, *context.values()], [])
         examples = _of_table(table, task, names, {key: each for key, each in context.items() if table.find(each)})
+    _warn_of_lacking_context(table, context)
+    if task == "chat":
+        _remove_answers(examples)
+    return examples
+
+
+def _table_or_list(given: Any, encoding: Encoding, task: str, names: list[str]) -> Any:
+    """Return the user's inputs as a path, a data frame, a mapping of columns, or a list with an item per example."""
+    is_file = isinstance(given, (str, os.PathLike)) and os.path.isfile(given)
+    if is_file and new_conll(Path(given), encoding.inputs) is not None:
+        return Path(given)
+    given = _lines_or_given(given, encoding)
+    if isinstance(given, (os.PathLike, pd.DataFrame, Mapping)):
+        return given
+    items = list(given)
+    is_one_chat = task != "tags" and _has_mappings(items) and "role" in items[0] and names[0] not in items[0]
+    return [items] if is_one_chat else items
+
+
+def _has_mappings(items: list[Any]) -> bool:
+    return bool(items) and isinstance(items[0], Mapping)
+
+
+def _warn_of_lacking_context(table: Table | None, context: Mapping[str, str]) -> None:
     if lacking := [each for each in context.values() if table is None or table.find(each) is None]:
         warn_once(f"inputs: the model was trained with the columns {listed(lacking)}, and answers without them now")
-    for chat in (each["messages"] for each in examples if task == "chat"):
-        if len(chat) > 1 and chat[-1]["role"] == "assistant":  # a chat of the training data ends with the answer
-            chat.pop()
-    return examples
+
+
+def _remove_answers(chats: list[Any]) -> None:
+    """Remove the answer with which a chat of the training data ends."""
+    for chat in chats:
+        messages = chat["messages"]
+        if len(messages) > 1 and messages[-1]["role"] == "assistant":
+            messages.pop()
 
 
 def _rows(given: Any, names: list[str]) -> Any:
     """As ``_table``; a mapping whose prompt is a text or one chat is one row, although it has lists."""
     cell = given.get(names[0]) if isinstance(given, Mapping) else None
-    is_chat = isinstance(cell, list) and bool(cell) and isinstance(cell[0], Mapping)
+    is_chat = isinstance(cell, list) and _has_mappings(cell)
     return _table([given] if is_chat or isinstance(cell, str) else given)
 
 
