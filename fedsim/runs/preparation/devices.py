@@ -28,6 +28,14 @@ class _File(NamedTuple):
     part: Any
     names: tuple[str, ...]
 
+    @property
+    def is_table(self) -> bool:
+        return isinstance(self.part, _Matching)
+
+    @property
+    def needs_names(self) -> bool:
+        return self.is_table and self.part.match == "name"
+
 
 def name_clients(problem: Problem, system: System, strategy: Strategy, clients: int) -> None:
     """Pass the names of the clients to the parts whose files may use them."""
@@ -71,31 +79,41 @@ def _files(partition: Any, topology: Any, system: System, clients: int) -> Itera
 
 def _match(file: _File, earlier: Sequence[_File], clients: int) -> tuple[str, ...]:
     """Give a part the names of an earlier file if it has them, too. Return what it calls each client, if anything."""
-    is_table = isinstance(file.part, _Matching)
-    needs_names = is_table and file.part.match == "name"
-    for other in earlier:
-        # A table may have further rows. If it numbers them, it has any small numbers only by chance.
-        may_have_more = needs_names or (is_table and _are_unique(file.names) and not _are_numbers(other.names))
-        if _has_all(file.names, other.names) and (len(file.names) == clients or may_have_more):
-            file.part.use_client_names(functools.partial(tuple, other.names))
-            return other.names
-    order = tuple(map(str, range(clients))) if needs_names else file.names[:clients]
+    if (other := _with_same_names(file, earlier, clients)) is not None:
+        file.part.use_client_names(functools.partial(tuple, other.names))
+        return other.names
+    order = tuple(map(str, range(clients))) if file.needs_names else file.names[:clients]
     if earlier:
         first = next((each for each in earlier if not _are_numbers(each.names)), earlier[0])
-        if not is_table and len(file.names) != clients:
-            raise ConfigError(
-                f"{file.where}: has {len(file.names)} peers, but {first.where} has {clients} clients"
-                f"{_lacking(file, first)}; give both files the same clients"
-            )
-        if needs_names and not _has_all(file.names, order):
-            file.part.use_client_names(lambda: first.names)  # so that its error has the name that it lacks
-        elif not (_are_numbers(first.names) and _are_numbers(order)):
-            warn_once(
-                f"{file.where}: is matched to {first.where} by position{_lacking(file, first)}, so the clients "
-                f"{listed(first.names, 3)} get {listed(order, 3) or 'the rows in their order'}; to match by name, give "
-                "both files the same names"
-            )
+        _match_by_position(file, first, order, clients)
     return order if len(order) == clients and _are_unique(file.names) else ()
+
+
+def _with_same_names(file: _File, earlier: Sequence[_File], clients: int) -> _File | None:
+    """Return the first of the earlier files whose names a file has, too."""
+    for other in earlier:
+        # A table may have further rows. If it numbers them, it has any small numbers only by chance.
+        may_have_more = file.is_table and _are_unique(file.names) and not _are_numbers(other.names)
+        if _has_all(file.names, other.names) and (len(file.names) == clients or file.needs_names or may_have_more):
+            return other
+    return None
+
+
+def _match_by_position(file: _File, first: _File, order: tuple[str, ...], clients: int) -> None:
+    """Reject or warn of a file that lacks the names of ``first``, and calls the clients as in ``order``."""
+    if not file.is_table and len(file.names) != clients:
+        raise ConfigError(
+            f"{file.where}: has {len(file.names)} peers, but {first.where} has {clients} clients"
+            f"{_lacking(file, first)}; give both files the same clients"
+        )
+    if file.needs_names and not _has_all(file.names, order):
+        file.part.use_client_names(lambda: first.names)  # so that its error has the name that it lacks
+    elif not (_are_numbers(first.names) and _are_numbers(order)):
+        warn_once(
+            f"{file.where}: is matched to {first.where} by position{_lacking(file, first)}, so the clients "
+            f"{listed(first.names, 3)} get {listed(order, 3) or 'the rows in their order'}; to match by name, give "
+            "both files the same names"
+        )
 
 
 def _has_all(names: Sequence[str], wanted: Sequence[str]) -> bool:

@@ -50,24 +50,43 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
     texts = _texts(before.called, now.called, now, moved)
     if is_command(config):  # all else follows from its calls and from the code, which has a hash
         return Changes(list(texts.values()), [], [])
-    known, is_same_code = flat_settings(before.settings), stored.manifest.get("code_sha256") == identity["code_sha256"]
-    in_effect = _texts(before.settings, now.settings, now, moved)
-    texts |= {key: text for key, text in in_effect.items() if is_same_code or key in known}
+    is_same_code = stored.manifest.get("code_sha256") == identity["code_sha256"]
+    texts |= _texts_in_effect(before, now, moved, is_same_code)
     texts = {key: text for key, text in texts.items() if not is_within(key, before.filled)}
-    stated, found = settings_view(config), Changes([], [], [])
+    stated, found = settings_view(config), Changes([], [], _changed_evidence(before, now, texts))
     for key, text in texts.items():
-        owner = find_setting(now.called, f"{key.partition('.')[0]}._target_") or "fedsim"
-        is_stated = is_fedsim(owner) or key.endswith("_target_") or find_setting(stated, key) is not None
-        (found.settings if is_stated else found.arguments).append(text)
+        if _is_stated(key, now, stated):
+            found.settings.append(text)
+        else:
+            found.arguments.append(text)
+    return found
+
+
+def _texts_in_effect(before: Record, now: Record, moved: Collection[str], is_same_code: bool) -> dict[str, str]:
+    """Return the differences of the values in effect. With other code, only settings of the stored run count."""
+    known = flat_settings(before.settings)
+    texts = _texts(before.settings, now.settings, now, moved)
+    return {key: text for key, text in texts.items() if is_same_code or key in known}
+
+
+def _is_stated(key: str, present: Record, stated: Mapping[str, Any]) -> bool:
+    """Return whether ``config.yaml`` states a setting, as it does with all those of fedsim's classes."""
+    owner = find_setting(present.called, f"{key.partition('.')[0]}._target_") or "fedsim"
+    return is_fedsim(owner) or key.endswith("_target_") or find_setting(stated, key) is not None
+
+
+def _changed_evidence(before: Record, now: Record, changed_keys: Collection[str]) -> list[str]:
+    """Return the differences of the evidence, except within changed settings and what the run has changed itself."""
+    texts = []
     for key in {**before.evidence, **now.evidence}:
         old, new = (each.evidence.get(key, "unset") for each in (before, now))
         if old == "unset" and isinstance(vars(torch).get(str(new).removeprefix("torch.")), torch.dtype):
             continue  # releases up to 0.6.0 have not recorded dtypes
         if is_within(key, before.grown) and any(each in ("unset", []) for each in (old, new)):
             continue  # the results of the script's other runs
-        if old != new and not is_within(key, {*texts, *before.filled, *before.changed}):
-            found.evidence.append(f"{key}={old}{INSTEAD}{new}")
-    return found
+        if old != new and not is_within(key, {*changed_keys, *before.filled, *before.changed}):
+            texts.append(f"{key}={old}{INSTEAD}{new}")
+    return texts
 
 
 def _texts(old: dict[str, Any], new: dict[str, Any], present: Record, moved: Collection[str]) -> dict[str, str]:

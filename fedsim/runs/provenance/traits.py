@@ -37,6 +37,23 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     ``initial_privacy``; ``gradients_per_step``, which is None unless it holds for all tasks; ``step_terms``;
     ``data_use``; ``examples_sha256``; ``labels_sha256``; and for a module from Python a hash of its layers.
     """
+    traits: dict[str, Any] = {"unused": _unused(sim, config), "method": type(sim.strategy).__name__, "reference": None}
+    if isinstance(sim.strategy, Reference):
+        traits["reference"] = "pooled" if sim.strategy.pools_examples else "separate"
+    traits["known_solution"] = has_known_solution(sim.problem)
+    traits["gradients_per_step"] = _gradients_per_step(sim.strategy.jobs.values())
+    traits["step_terms"] = sorted(terms_of(sim.strategy.jobs.values()))
+    if isinstance(sim.problem, LabelledProblem):
+        traits |= _data_traits(sim.problem)
+    if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
+        with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
+            traits[ATTRIBUTES] = _attributes(sim, config)
+    traits |= as_identity(sim.channel.inherited)
+    return traits | _model_traits(sim.problem, config)
+
+
+def _unused(sim: Simulation, config: Mapping[str, Any]) -> list[str]:
+    """Return the keys of the settings and groups that have no effect in a run."""
     owners = [
         sim.system,
         *(each for name in PARTS if PARTS[name].owner in (None, "channel") for each in find(sim, name)),
@@ -48,25 +65,25 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
             accepted = any(name in argument_defaults(type(owner)) for owner in find(sim, place.owner))
             if not accepted or place.owner in unused:
                 unused.add(name)
-    traits: dict[str, Any] = {"unused": sorted(unused), "method": type(sim.strategy).__name__, "reference": None}
-    if isinstance(sim.strategy, Reference):
-        traits["reference"] = "pooled" if sim.strategy.pools_examples else "separate"
-    traits["known_solution"] = has_known_solution(sim.problem)
-    traits["gradients_per_step"] = _gradients_per_step(sim.strategy.jobs.values())
-    traits["step_terms"] = sorted(terms_of(sim.strategy.jobs.values()))
-    if isinstance(sim.problem, LabelledProblem) and (entry := sim.problem._data_use.entry):
+    return sorted(unused)
+
+
+def _data_traits(problem: LabelledProblem) -> dict[str, Any]:
+    traits: dict[str, Any] = {}
+    if entry := problem._data_use.entry:
         traits["data_use"] = entry
-    if isinstance(sim.problem, LabelledProblem) and (examples := sim.problem._fedsim_examples):
+    if examples := problem._fedsim_examples:
         traits[EXAMPLES] = examples
-    if isinstance(sim.problem, LabelledProblem) and (labels := sim.problem._fedsim_labels):
+    if labels := problem._fedsim_labels:
         traits[LABELS] = labels.split()
-    if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
-        with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
-            traits[ATTRIBUTES] = _attributes(sim, config)
-    traits |= as_identity(sim.channel.inherited)
-    if commit := getattr(getattr(sim.problem, "interface", None), "hub_commit", ""):
+    return traits
+
+
+def _model_traits(problem: Problem, config: Mapping[str, Any]) -> dict[str, Any]:
+    traits: dict[str, Any] = {}
+    if commit := getattr(getattr(problem, "interface", None), "hub_commit", ""):
         traits["hub_commit"] = commit
-    if has_own_module(config) and (module := sim.problem.loaded_module(sim.problem.initial())) is not None:
+    if has_own_module(config) and (module := problem.loaded_module(problem.initial())) is not None:
         layers = re.sub(r"0x[0-9a-f]+", "", repr(module))  # addresses differ between processes
         traits[LAYERS] = hashlib.sha256(layers.encode(errors="replace")).hexdigest()
     return traits
