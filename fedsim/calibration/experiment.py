@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -67,59 +68,94 @@ def experiment_settings(run: Run, calibration: Calibration, table: Path) -> tupl
     return _as_text(settings), notes
 
 
+@dataclass
+class _Workload:
+    """What the experiment takes from a run, and what it leaves out."""
+
+    skipped: list[Any]
+    """The keys and groups that had no effect in the run, or that its preset has set."""
+    of_method: list[str]
+    """The groups and keys that are left out because they belong to the run's method."""
+    naming_code: list[str] = field(default_factory=list)
+    """The keys that are left out because they name code."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+
 def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[str]]:
     """Return the choices of a run's workload, and its settings that differ from their defaults."""
     choices, unused = run.manifest["choices"], run.manifest.get("unused")
-    skipped = [*(unused if isinstance(unused, list) else ()), *preset_values(choices)]
-    settings: dict[str, Any] = {}
-    left_out, notes = [], []
-    of_method = [group for group in _OF_METHODS if choices.get(group) not in (None, default_name(group))]
+    workload = _Workload(
+        skipped=[*(unused if isinstance(unused, list) else ()), *preset_values(choices)],
+        of_method=[group for group in _OF_METHODS if choices.get(group) not in (None, default_name(group))],
+    )
     for group in (*_GROUPS, "local"):
-        name, section = str(choices.get(group, default_name(group))), run.config.get(group)
-        if group in skipped or not isinstance(section, dict):
-            continue
-        if not re.fullmatch(r"\w[\w.-]*", name):
-            notes.append(f"{group}={name}: is no plain name, and is not in the experiment; add it to the command")
-            continue
-        if group == "local":
-            name = str(default_name(group))
-        elif name != default_name(group):
-            settings[group] = name
-        # A user's own choice is not loaded, because this would import its class.
-        path = CONFIG_FOLDER / group / f"{name}.yaml"
-        defaults: Any = OmegaConf.to_container(load_choice(group, path)) if path.is_file() else None
-        if defaults is None:
-            notes.append(f"{group}={name}: is not part of fedsim; simulate in the folder that has its file and code")
-        for key, value in section.items():
-            is_default = key == "_target_" if defaults is None else defaults.get(key, ...) == value
-            if is_default or f"{group}.{key}" in skipped:
-                continue
-            if group == "local" and key not in _LOCAL_KEYS:
-                if key != "_target_" and "local" not in of_method:
-                    of_method.append(f"local.{key}")
-            # An experiment file nests a key with dots, so `loss._target_` would name code that foreign_code misses.
-            elif key == "_target_" or "." in str(key) or foreign_code({group: {key: value}}):
-                left_out.append(f"{group}.{key}")
-            else:
-                settings[f"{group}.{key}"] = value
-    if left_out:
-        notes.append(f"{', '.join(left_out)}: names code, and is not in the experiment; add it to the command")
-    dropped = list(of_method)
+        section = run.config.get(group)
+        if group not in workload.skipped and isinstance(section, dict):
+            _add_group(workload, group, str(choices.get(group, default_name(group))), section)
+    _note_left_out(workload, run)
+    if _may_have_own_data(run) and "data" not in workload.skipped and "local.steps" not in workload.settings:
+        _replace_epochs_by_steps(workload, calibration)
+    return workload.settings, workload.notes
+
+
+def _add_group(workload: _Workload, group: str, name: str, section: dict[Any, Any]) -> None:
+    """Add the choice ``name`` of a group, and the settings in its section that differ from their defaults."""
+    if not re.fullmatch(r"\w[\w.-]*", name):
+        workload.notes.append(f"{group}={name}: is no plain name, and is not in the experiment; add it to the command")
+        return
+    if group == "local":
+        name = str(default_name(group))
+    elif name != default_name(group):
+        workload.settings[group] = name
+    # A user's own choice is not loaded, because this would import its class.
+    path = CONFIG_FOLDER / group / f"{name}.yaml"
+    defaults: Any = OmegaConf.to_container(load_choice(group, path)) if path.is_file() else None
+    if defaults is None:
+        workload.notes.append(
+            f"{group}={name}: is not part of fedsim; simulate in the folder that has its file and code"
+        )
+    for key, value in section.items():
+        is_default = key == "_target_" if defaults is None else defaults.get(key, ...) == value
+        if not is_default and f"{group}.{key}" not in workload.skipped:
+            _add_setting(workload, group, key, value)
+
+
+def _add_setting(workload: _Workload, group: str, key: Any, value: Any) -> None:
+    if group == "local" and key not in _LOCAL_KEYS:
+        if key != "_target_" and "local" not in workload.of_method:
+            workload.of_method.append(f"local.{key}")
+    # An experiment file nests a key with dots, so `loss._target_` would name code that foreign_code misses.
+    elif key == "_target_" or "." in str(key) or foreign_code({group: {key: value}}):
+        workload.naming_code.append(f"{group}.{key}")
+    else:
+        workload.settings[f"{group}.{key}"] = value
+
+
+def _note_left_out(workload: _Workload, run: Run) -> None:
+    remedy = "and is not in the experiment; add it to the command"
+    if workload.naming_code:
+        workload.notes.append(f"{', '.join(workload.naming_code)}: names code, {remedy}")
+    dropped = list(workload.of_method)
     if run.setting("initial"):
         dropped.append("initial")
     if dropped:
-        notes.append(f"{', '.join(dropped)}: was set in the run, and is not in the experiment; add it to the command")
-    # The table `clients` has no classes if the nodes have their own data, whose epochs the experiment must imitate.
-    # An unfinished run has no such table yet.
-    may_have_own_data = run.clock == "wall" and (not run.finished or "class_0" not in run.clients)
-    if may_have_own_data and "data" not in skipped and "local.steps" not in settings:
-        settings.pop("local.epochs", None)
-        settings["local.steps"] = _usual_steps(calibration)
-        notes.append(
-            "the nodes may have had data of their own; the experiment trains on parts of the server's data, with each "
-            "node's usual number of steps in place of epochs"
-        )
-    return settings, notes
+        workload.notes.append(f"{', '.join(dropped)}: was set in the run, {remedy}")
+
+
+def _may_have_own_data(run: Run) -> bool:
+    # The table `clients` has no classes if the nodes have their own data. An unfinished run has no such table yet.
+    return run.clock == "wall" and (not run.finished or "class_0" not in run.clients)
+
+
+def _replace_epochs_by_steps(workload: _Workload, calibration: Calibration) -> None:
+    """Imitate the epochs of nodes whose data the experiment lacks."""
+    workload.settings.pop("local.epochs", None)
+    workload.settings["local.steps"] = _usual_steps(calibration)
+    workload.notes.append(
+        "the nodes may have had data of their own; the experiment trains on parts of the server's data, with each "
+        "node's usual number of steps in place of epochs"
+    )
 
 
 def _schedule_only(calibration: Calibration) -> tuple[dict[str, Any], list[str]]:
