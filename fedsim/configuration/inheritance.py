@@ -112,28 +112,46 @@ def left_out(
     new = new._replace(targets=dict(new.targets))
     for written in sorted(settings, key=lambda key: not key.endswith("._target_")):  # the class decides on the others
         key, value = written.lstrip("+"), settings[written]
-        group = key.partition(".")[0]
-        if key == group and value == default_name(group):
+        if "." not in key and value == default_name(key):
             continue
         with contextlib.suppress(ConfigError):  # if it concerns this run, building the parts reports it
             lacking = new.lacking(key)
-            is_class = key == f"{group}._target_" and new.targets.get(group) == value
             is_misfit = lacking is None and (key in rejected or new.needs_other_type(key, value))
-            if not (lacking or is_class or is_misfit):
+            if not (lacking or is_misfit or _is_class(key, value, new)):
                 continue
-            last = max(index for index, layer in enumerate(layers) if written in layer)
-            old = parts_of(merged(*layers[: last + 1]))
-            is_replaced = lacking is None and key != group and old.names.get(group) != new.names.get(group)
-            if is_replaced and is_class:  # a subclass of the new choice stays
-                target = choice_settings(group, new.names[group]).get("_target_")
-                if target and locate(target, key) not in getattr(locate(value, key), "__mro__", ()):
-                    lacking, new.targets[group] = group, target
-            elif is_replaced and not old.needs_other_type(key, value):
-                lacking = group
+            old = parts_of(_up_to_last(written, layers))
+            if lacking is None:
+                lacking = _replaced_group(key, value, old, new)
             if lacking is not None and old.lacking(key) is None:
                 is_same = old.names.get(lacking) == new.names[lacking]
                 found[written] = f"{lacking}={(new.targets if is_same else new.names)[lacking]}"
     return found
+
+
+def _is_class(key: str, value: Any, parts: ChosenParts) -> bool:
+    """Return whether a setting has put its class in place of that of a choice."""
+    group, _, name = key.partition(".")
+    return name == "_target_" and parts.targets.get(group) == value
+
+
+def _up_to_last(key: str, layers: Sequence[Layer]) -> dict[str, Any]:
+    """Return the settings of the layers up to the last one that has a key."""
+    last = max(index for index, layer in enumerate(layers) if key in layer)
+    return merged(*layers[: last + 1])
+
+
+def _replaced_group(key: str, value: Any, old: ChosenParts, new: ChosenParts) -> str | None:
+    """Return the group of a key if its value only fits the old choice. For a class, ``new`` gets its choice's own."""
+    group = key.partition(".")[0]
+    if key == group or old.names.get(group) == new.names.get(group):
+        return None
+    if not _is_class(key, value, new):
+        return None if old.needs_other_type(key, value) else group
+    target = choice_settings(group, new.names[group]).get("_target_")
+    if not target or locate(target, key) in getattr(locate(value, key), "__mro__", ()):
+        return None  # a subclass of the new choice stays
+    new.targets[group] = target
+    return group
 
 
 def left_out_line(overrides: Sequence[str], who: Collection[str], errors: Collection[Exception] = ()) -> str:

@@ -72,24 +72,39 @@ def _with_removals(
     """Return ``choose(given)``, where the ``~key`` of an experiment's setting has the default of the chosen parts."""
     typed, inherited = {each.key_or_group: each.value() for each in given}, merged(*layers)
     given = [*parse([key for key in inherited if key.startswith("~") and key[1:] not in typed]), *given]
-    if not (removed := [each.key_or_group for each in given if each.is_delete()]):
+    removed = [each.key_or_group for each in given if each.is_delete()]
+    if not removed:
         return choose(given)
     # Hydra would only delete the key, and with it the value of a preset, such as FedProx's `local.prox`.
-    names = {key: each for key, each in (inherited | typed).items() if key in GROUPS and key != "experiment"}
-    plain = compose(
-        [f"{key}={quoted(each)}" for key, each in names.items() if isinstance(each, str) and key not in removed]
-    )
+    settings = inherited | typed
+    plain = compose(_remaining_choices(settings, removed))
     groups = {key: name for key, name in choice_names(plain.hydra).items() if key in removed}
     others = [each for each in given if each.key_or_group not in groups]
     config, parsed = choose([*parse([f"{key}={name}" for key, name in groups.items()]), *others])
     for key in removed:
-        parent, _, name = key.rpartition(".")
-        own, default = (OmegaConf.select(each, parent) for each in (config, plain))
-        is_inherited = key not in groups and (not parent or any(key in layer for layer in layers))
-        if is_inherited and OmegaConf.is_dict(own) and OmegaConf.is_dict(default):
-            values = dict(default.items_ex(resolve=False))
-            target = (inherited | typed).get(f"{parent}._target_") or values.get("_target_")
-            if name in values and target == values.get("_target_"):  # another class has its own defaults
-                with open_dict(own):
-                    own[name] = values[name]
+        if key not in groups:
+            _restore_default(config, key, plain, layers, settings)
     return config, parsed
+
+
+def _remaining_choices(settings: Layer, removed: Sequence[str]) -> list[str]:
+    """Return the overrides that choose the parts, without the experiment and the ``removed`` groups."""
+    return [
+        f"{key}={quoted(name)}"
+        for key, name in settings.items()
+        if key in GROUPS and key != "experiment" and isinstance(name, str) and key not in removed
+    ]
+
+
+def _restore_default(config: DictConfig, key: str, plain: DictConfig, layers: Sequence[Layer], settings: Layer) -> None:
+    """Give an inherited key the value that it has in ``plain``, the configuration without the experiment."""
+    parent, _, name = key.rpartition(".")
+    own, default = (OmegaConf.select(each, parent) for each in (config, plain))
+    is_inherited = not parent or any(key in layer for layer in layers)
+    if not (is_inherited and OmegaConf.is_dict(own) and OmegaConf.is_dict(default)):
+        return
+    values = dict(default.items_ex(resolve=False))
+    target = settings.get(f"{parent}._target_") or values.get("_target_")
+    if name in values and target == values.get("_target_"):  # another class has its own defaults
+        with open_dict(own):
+            own[name] = values[name]
