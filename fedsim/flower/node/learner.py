@@ -183,6 +183,29 @@ def _build_learner(
         else:
             with at_rules(getattr(problem, "model", None), rules):
                 problem, has_test = _with_own_file(assembly, config, client, node_config, encoding, holds_out)
+    _encode_as_server(problem, config, encoding, has_own_data=data_owner is not None)
+    _load_as_server(problem, assembly, config, pinned, rules)
+    if data_owner is not None and problem.samples[client] != problem.samples.sum():
+        raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
+    if holds_out:
+        _hold_out(problem, assembly, config.config["data"], has_test)
+
+    jobs, version = _jobs_and_version(assembly, config, pinned, has_version)
+    for rule in jobs.values():
+        rule.prepare(problem)
+        # Each task's process would repeat this trial.
+        rule._fedsim_follows_direction = has_users_correction(rule, LocalSGD)
+    channel = _prepared_channel(assembly, problem, randomness)
+    pool = config.config["pool"]
+    flags = GpuFlags(pool.get("fused_attention") is True, pool.get("deterministic") is not False)
+    trainer = trainer_for(problem, jobs, randomness, device, kernel, flags=flags)
+    sends_losses = not hides_losses(channel.privacy, assembly.strategy)
+    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel, flags)
+
+
+def _encode_as_server(problem: Problem, config: DeploymentConfig, encoding: str, has_own_data: bool) -> None:
+    """Let a problem read its examples with the server's encoding, which is a JSON string or empty."""
+    if has_own_data:
         if isinstance(problem, Supervised) and encoding:
             use_encoding_of_server(problem, _parse_encoding(encoding))
     elif encoding and config.config["initial"] is not None and isinstance(problem, LabelledProblem):
@@ -190,6 +213,12 @@ def _build_learner(
     if isinstance(problem, LabelledProblem):
         problem.check_data(False)  # the server has done so
         read_as(problem, _parse_encoding(encoding) if encoding else None)
+
+
+def _load_as_server(
+    problem: Problem, assembly: Assembly, config: DeploymentConfig, pinned: Mapping[str, Any], rules: Rules | None
+) -> None:
+    """Load the data and the model, with what the server has ``pinned`` of a pretrained one."""
     torch.set_num_threads(1)  # so that data and frozen weights have the bits that they have at the server
     model = getattr(problem, "model", None)
     name = str(config.config["model"].get("name"))
@@ -200,10 +229,12 @@ def _build_learner(
         at_rules(model, rules),
     ):
         load_data(problem, assembly.clients, assembly.seed, strategy=assembly.strategy)
-    if data_owner is not None and problem.samples[client] != problem.samples.sum():
-        raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
-    if holds_out:
-        _hold_out(problem, assembly, config.config["data"], has_test)
+
+
+def _jobs_and_version(
+    assembly: Assembly, config: DeploymentConfig, pinned: Mapping[str, Any], has_version: bool
+) -> tuple[dict[str, LocalSGD], str]:
+    """Return copies of the local rules, and the version that the node reports, which DP-SGD for 0.3 changes."""
     jobs, version = copy.deepcopy(dict(assembly.strategy.jobs)), __version__
     if isinstance(privacy := assembly.privacy, ExampleNoise):
         arguments = assembly.strategy, privacy, assembly.stop, assembly.cohort, np.arange(assembly.clients)
@@ -211,21 +242,16 @@ def _build_learner(
         if not (is_earlier or has_version) and is_config_of_0_3(config.config):
             is_earlier, version = True, AS_NODE_OF_0_3
         jobs = copy.deepcopy(private_jobs(*arguments, is_secret=True, is_earlier=is_earlier))
-    for rule in jobs.values():
-        rule.prepare(problem)
-        rule._fedsim_follows_direction = has_users_correction(
-            rule, LocalSGD
-        )  # each task's process would repeat the trial
+    return jobs, version
+
+
+def _prepared_channel(assembly: Assembly, problem: Problem, randomness: Randomness) -> Channel:
     channel = assembly.channel(problem.layout, randomness)
     channel.poison(problem)  # a simulated attack may change the examples of its clients
     if channel.clients_add_noise and channel.accountant is not None:
         channel.accountant.neighbours = channel.accountant.privacy.neighbours_if(absence_leaves_gap=False)
         choose_noise(channel.accountant, assembly.strategy, assembly.stop)
-    pool = config.config["pool"]
-    flags = GpuFlags(pool.get("fused_attention") is True, pool.get("deterministic") is not False)
-    trainer = trainer_for(problem, jobs, randomness, device, kernel, flags=flags)
-    sends_losses = not hides_losses(channel.privacy, assembly.strategy)
-    return Learner(problem, jobs, trainer, randomness, channel, device, sends_losses, version, kernel, flags)
+    return channel
 
 
 def _with_own_file(

@@ -157,9 +157,7 @@ class AppClients(ProblemWithTrainer, Trainer):
         """Return the steps and examples of a task, given its configuration as it was sent. Warn of unread keys."""
         name, work_key = next(iter(message.content.config_records), "config"), self.keys.steps or self.keys.epochs
         is_own = False
-        for key in [each for each in (work_key, *self.keys.others) if each is not None and each in config]:
-            if key in reads.keys or (key == "proximal-mu" and "proximal_mu" in reads.keys):
-                continue
+        for key in _unread_keys((work_key, *self.keys.others), config, reads):
             other = find_alike(key, reads.keys) or find_alike(key, self._run_config)
             values = config if other in reads.keys else self._run_config
             warn = partial(self._warn_of_unread, key, other, name, values is config)
@@ -167,9 +165,8 @@ class AppClients(ProblemWithTrainer, Trainer):
                 if other:
                     warn("may not read")
             elif key == work_key:
-                own = values.get(other or "")
-                is_own, config[key] = True, own if type(own) is int and 0 <= own <= 10**6 else None
-                work = "strategy.epochs or strategy.local_steps" if config[key] is None else f"{other}={own}"
+                is_own, config[key] = True, _as_work(values.get(other or ""))
+                work = "strategy.epochs or strategy.local_steps" if config[key] is None else f"{other}={config[key]}"
                 warn(f"is charged for {work}, because it does not read")
             else:
                 warn("does not read")
@@ -296,6 +293,17 @@ def message_bytes(message: Message) -> int:
             values = value if isinstance(value, list) else [value]
             total += sum(len(each) for each in values if type(each) is bytes)
     return total
+
+
+def _unread_keys(keys: Sequence[str | None], config: Mapping[str, Any], reads: Reads) -> list[str]:
+    """Return those of the ``keys`` that were sent in ``config``, and that the client app has not read."""
+    sent = [key for key in keys if key is not None and key in config]
+    return [key for key in sent if not (key in reads.keys or (key == "proximal-mu" and "proximal_mu" in reads.keys))]
+
+
+def _as_work(value: Any) -> int | None:
+    """Return a value if it can be a number of steps or epochs."""
+    return value if type(value) is int and 0 <= value <= 10**6 else None
 
 
 def _has_model(message: Message) -> bool:
