@@ -177,7 +177,7 @@ def _action_for(
         return Action.REPLACE
     stored = load(path) if complete else load_unfinished(path)
     identity = identity_beside(stored, assembly)
-    old_manifest = stored.manifest
+    manifest = stored.manifest
     settings = setting_changes(stored, assembly.config, identity)
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
     if settings and not (can_go_on and only_limits(settings)):
@@ -186,30 +186,60 @@ def _action_for(
             "the stored value to keep the run, or both values to add runs"
         )
     # Runs with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
-    if data is not None and loads_other_data(old_manifest, data):
-        file = f", or restore {identity['data_path']}" if identity["data_path"] else ""
-        redo = "; --redo repeats only such runs" if offers_redo else ""
-        raise ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}{redo}")
-    present = with_files_of(old_manifest, identity)
-    changed, has_moved = "; ".join(differences(old_manifest, present)), only_processor_differs(old_manifest, present)
-    redo = ""
-    if offers_redo and (edited_code(old_manifest, identity) or rewritten_files(old_manifest, identity)):
-        redo = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
+    if data is not None and loads_other_data(manifest, data):
+        raise _error_of_other_data(path, identity["data_path"], offers_redo)
+    changes = _changes_since(manifest, identity, offers_redo)
     if complete and not settings:
-        how = "on another processor" if has_moved else "with other code or versions"
-        if changed:
-            warn(f"{path}: is complete, but was made {how} ({changed}){redo}")
+        _warn_of_changes(path, changes, warn)
         return Action.SKIP
-    if changed and pause_status(path):  # a pause must change no result, also on another machine
+    return _resume_or_replace(assembly, path, changes, allow_changes, warn)
+
+
+def _error_of_other_data(path: Path, data_path: str | None, offers_redo: bool) -> ConfigError:
+    file = f", or restore {data_path}" if data_path else ""
+    redo = "; --redo repeats only such runs" if offers_redo else ""
+    return ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}{redo}")
+
+
+class _Changes(NamedTuple):
+    """How the code, the versions and the processor differ from those of a stored run."""
+
+    text: str
+    """The differences; empty without any."""
+    only_processor: bool
+    advice: str
+    """The end of a message, if ``--redo`` would help."""
+
+
+def _changes_since(manifest: Mapping[str, Any], identity: Mapping[str, Any], offers_redo: bool) -> _Changes:
+    present = with_files_of(manifest, identity)
+    text, only_processor = "; ".join(differences(manifest, present)), only_processor_differs(manifest, present)
+    advice = ""
+    if offers_redo and (edited_code(manifest, identity) or rewritten_files(manifest, identity)):
+        advice = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
+    return _Changes(text, only_processor, advice)
+
+
+def _warn_of_changes(path: Path, changes: _Changes, warn: Callable[[str], None]) -> None:
+    if changes.text:
+        how = "on another processor" if changes.only_processor else "with other code or versions"
+        warn(f"{path}: is complete, but was made {how} ({changes.text}){changes.advice}")
+
+
+def _resume_or_replace(
+    assembly: Assembly, path: Path, changes: _Changes, allow_changes: bool, warn: Callable[[str], None]
+) -> Action:
+    """Return the action for a stored run that was stopped or paused, or that gets a larger budget."""
+    if changes.text and pause_status(path):  # a pause must change no result, also on another machine
         return Action.REPLACE
-    if changed and not allow_changes:
-        if has_moved:
+    if changes.text and not allow_changes:
+        if changes.only_processor:
             if not any(path.glob("checkpoint/checkpoint-*")):  # a resume would start from the beginning, too
                 return Action.REPLACE
-            raise OtherProcessorError(path, changed)
+            raise OtherProcessorError(path, changes.text)
         raise ConfigError(
-            f"{path}: code or versions have changed since it was started ({changed}); to continue it nevertheless, add "
-            f"--allow-changes; to start it again, delete it{redo}"
+            f"{path}: code or versions have changed since it was started ({changes.text}); to continue it "
+            f"nevertheless, add --allow-changes; to start it again, delete it{changes.advice}"
         )
     if assembly.strategy.no_checkpoint_reason is not None:
         warn(f"{path}: starts again, because {assembly.strategy.no_checkpoint_reason}")

@@ -6,7 +6,7 @@ The other runs leave them out. So their configurations, and their labels in repo
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig
@@ -65,23 +65,35 @@ def without_unused(
         return [list(each) for each in members]
     with LiveProgress(f"sweep of {len(members)}") as progress:
         fitted = {each: fit(each, composer, may_drop) for each in progress.show_each(distinct, "composing")}
+    _warn_of_dropped(fitted)
+    kept = _fewest_overrides(fitted)
+    pairs = zip(members, variants, strict=True)
+    return [[each for each in run if each in kept[variant] or each not in variant] for run, variant in pairs]
+
+
+def _warn_of_dropped(fitted: Mapping[tuple[str, ...], Fitted]) -> None:
+    """Name the runs that leave out each override, or raise its error if no run uses it."""
+    variants = list(fitted)
     used = {override for each in fitted.values() for override in each.kept}
     left_out: dict[str, dict[str, ConfigError]] = {}
     for variant, each in fitted.items():
         for override, error in each.dropped.items():
             if override not in used:
                 raise error
-            left_out.setdefault(override, {})[_choices(variant, distinct, override) or "a part of the sweep"] = error
+            left_out.setdefault(override, {})[_choices(variant, variants, override) or "a part of the sweep"] = error
     for override, who in left_out.items():
         warn_once(left_out_line([override], who, who.values()))
+
+
+def _fewest_overrides(fitted: Mapping[tuple[str, ...], Fitted]) -> dict[tuple[str, ...], list[str]]:
+    """Return the overrides that each variant keeps: its own, or fewer of them that give another the same settings."""
     # With topology=ring,grid a server method keeps the default `ring`, and would otherwise run twice.
     shortened = [each for each in fitted.values() if each.dropped and each.settings is not None]
     kept = {}
     for variant, each in fitted.items():
         equal = [other.kept for other in shortened if other.settings == each.settings and {*other.kept} <= {*variant}]
         kept[variant] = min([each.kept, *equal], key=len)
-    pairs = zip(members, variants, strict=True)
-    return [[each for each in run if each in kept[variant] or each not in variant] for run, variant in pairs]
+    return kept
 
 
 def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from hydra.core.override_parser.types import Override
 from omegaconf import DictConfig, open_dict
@@ -19,10 +20,19 @@ from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.checks import check_int
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.problems import Problem
 from fedsim.sweeps.checks import RunChecks, print_alike_once
 from fedsim.sweeps.grids import overrides_of_runs
 from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Objective
-from fedsim.sweeps.naming import existing_names, has_default_name, member_key, method_prefix, prefixed, subdir
+from fedsim.sweeps.naming import (
+    MemberKey,
+    existing_names,
+    has_default_name,
+    member_key,
+    method_prefix,
+    prefixed,
+    subdir,
+)
 from fedsim.sweeps.shared_settings import fit, naming_the_method, optional_keys, without_unused
 
 ONE_VALUE = ("seed", "out", "overwrite", "target")
@@ -65,50 +75,88 @@ def check_members(
     is_search = sweeper not in GRID_SWEEPERS
     if is_search:
         _check_search(varied, config.hydra.sweeper)
-    hydra_overrides = [each for each in overrides if each.startswith("hydra")]
+    compose = Composer([each for each in overrides if each.startswith("hydra")])
     settings = [each for each in overrides if not each.startswith("hydra")]
-    runs = probes(settings) if is_search else overrides_of_runs(config, settings)
-    compose = Composer(hydra_overrides)
-    optional = optional_keys(runs, compose) if sweeper != "fedsim" else set()
-    if optional:
-        runs = [fit(each, compose, optional.__contains__).kept for each in runs]
-    elif sweeper == "fedsim":
-        runs = without_unused(runs, composer=compose)
-    composed = []
-    for number, run in enumerate(runs):
-        with naming_the_method(run, runs), open_dict(each := compose(run)):
-            each.hydra.job.num, each.hydra.job.id = number, str(number)
-            composed.append((each, resolved(each), choice_names(each.hydra)))
+    words = probes(settings) if is_search else overrides_of_runs(config, settings)
+    words, optional = _without_unused_settings(words, compose, sweeper)
+    runs = _compose_runs(words, compose)
     runner, checks = runner or MemberRunner(), RunChecks()
     if folder is not None:
-        runner.names = existing_names(folder, [values for _, values, _ in composed])
-        runner.readings.find(folder, [values for _, values, _ in composed])
-    if not is_search and launcher != "fedsim":  # fedsim's launcher gives each run a different name
-        new = [each for each, values, choices in composed if member_key(values, choices) not in runner.names]
-        _check_names(new, launcher)
+        runner.names = existing_names(folder, [run.values for run in runs])
+        runner.readings.find(folder, [run.values for run in runs])
+    # fedsim's launcher gives each run a different name, and prints the warnings itself.
+    is_grid_of_other_launcher = not is_search and launcher != "fedsim"
+    if is_grid_of_other_launcher:
+        _check_names([run.config for run in runs if run.key() not in runner.names], launcher)
     doubts: list[str] = []
     objective: Objective | None = None
-    for run, (each, values, choices) in zip(runs, composed, strict=True):
-        with naming_the_method(run, runs):
-            assembly = Assembly({**values, "out": None}, choices)
-            name = runner.names.get(member_key(values, choices))
-            if name is None and folder is not None and not is_search and launcher != "fedsim":
-                name = subdir(each)
-                if has_default_name(each.hydra) and not values["overwrite"]:
-                    name = prefixed(method_prefix(folder, name, choices), name)
-            checks.action_for(assembly, folder / name if folder and name else None, runner, doubts.append)
+    for run in runs:
+        with naming_the_method(run.overrides, words):
+            assembly = Assembly({**run.values, "out": None}, run.choices)
+            path = _folder_of(run, folder, runner.names, is_grid_of_other_launcher)
+            checks.action_for(assembly, path, runner, doubts.append)
         if is_search:
-            problem = checks.problem_of(assembly)
-            earlier, objective = objective, Objective.of(assembly, problem)
-            assume_direction(objective.column, problem.metric_directions, warn_once)
-            if earlier not in (None, objective):
-                raise ConfigError(
-                    f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "
-                    "among values with the same validation metric"
-                )
-    if launcher != "fedsim" and not is_search:  # fedsim's launcher prints the warnings itself
+            objective = _common_objective(assembly, checks.problem_of(assembly), objective)
+    if is_grid_of_other_launcher:
         print_alike_once(doubts)
     return objective, optional
+
+
+class _RunToCheck(NamedTuple):
+    """The overrides of a run, its configuration with the section ``hydra``, its plain values, and its choices."""
+
+    overrides: Sequence[str]
+    config: DictConfig
+    values: dict[str, Any]
+    choices: dict[str, str]
+
+    def key(self) -> MemberKey:
+        return member_key(self.values, self.choices)
+
+
+def _without_unused_settings(
+    runs: list[list[str]], compose: Composer, sweeper: str
+) -> tuple[list[list[str]], set[str]]:
+    """Return the overrides that each run uses, and the keys that the launcher must leave out for this sweeper."""
+    if sweeper == "fedsim":
+        return without_unused(runs, composer=compose), set()
+    optional = optional_keys(runs, compose)
+    if optional:
+        runs = [fit(each, compose, optional.__contains__).kept for each in runs]
+    return runs, optional
+
+
+def _compose_runs(runs: Sequence[Sequence[str]], compose: Composer) -> list[_RunToCheck]:
+    composed = []
+    for number, overrides in enumerate(runs):
+        with naming_the_method(overrides, runs), open_dict(config := compose(overrides)):
+            config.hydra.job.num, config.hydra.job.id = number, str(number)
+            composed.append(_RunToCheck(overrides, config, resolved(config), choice_names(config.hydra)))
+    return composed
+
+
+def _folder_of(
+    run: _RunToCheck, folder: Path | None, stored_names: Mapping[MemberKey, str], uses_subdir: bool
+) -> Path | None:
+    """Return the folder of a run within that of the sweep; None if it is not known yet."""
+    name = stored_names.get(run.key())
+    if name is None and folder is not None and uses_subdir:
+        name = subdir(run.config)
+        if has_default_name(run.config.hydra) and not run.values["overwrite"]:
+            name = prefixed(method_prefix(folder, name, run.choices), name)
+    return folder / name if folder and name else None
+
+
+def _common_objective(assembly: Assembly, problem: Problem, earlier: Objective | None) -> Objective:
+    """Return the objective of a run of a search, which must be that of the ``earlier`` runs."""
+    objective = Objective.of(assembly, problem)
+    assume_direction(objective.column, problem.metric_directions, warn_once)
+    if earlier not in (None, objective):
+        raise ConfigError(
+            f"hydra/sweeper: cannot compare the {earlier} of some runs with the {objective} of others; choose "
+            "among values with the same validation metric"
+        )
+    return objective
 
 
 def warn_of_own_defaults(overrides: Sequence[str], varied: Mapping[str, Sequence[str]]) -> None:
