@@ -85,36 +85,28 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     """Return :func:`read_study` without a check of whether the claims fit."""
     content = _on_base(dict(content))
     changes = {full_override(key): each for key, each in changes.items()}
-    whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims", "limitations")
     keeps_vary = not changes.keys() & {"vary", "~vary"}
-    for key in (*whole, "target"):
-        if changes.pop(f"~{key}", ...) is not ...:
-            content.pop(key, None)
-    content |= {key: changes.pop(key) for key in whole if key in changes}
+    _replace_sections(content, changes)
     tuning = _tuning(content.get("tuning"), changes)
-    vary, has_new_target = _vary(content.get("vary"), changes), "target" in changes
-    for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
-        if key in changes:
-            value = changes.pop(key)
-            content[name] = value if value is None or isinstance(value, list) else [value]
+    vary = _vary(content.get("vary"), changes)
+    keeps_target = "target" not in changes
+    _replace_seeds_and_target(content, changes)
     limits = {key: value for key in LIMITS if (value := changes.pop(key, None)) is not None}
     methods = _methods(content.get("methods"))
     seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
     scenarios = {
-        label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=not has_new_target)
+        label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=keeps_target)
         for label, each in _mapping("scenarios", content.get("scenarios")).items()
     }
-    budget, varied_limits = limits or content.get("budget"), vary.keys() & LIMITS
-    if varied_limits and (other := _mapping("budget", budget).keys() - varied_limits):
-        raise ConfigError(f"budget: has {other.pop()}, but vary sets the budget; leave out one of them")
-    has_budgets = varied_limits or (scenarios and all(each.budget for each in scenarios.values()))
+    budget = limits or content.get("budget")
+    _check_varied_budget(budget, vary)
     layers = [_settings("settings", content.get(key)) for key in ("base_settings", "settings")]
     layers.append(_settings("command line", changes))
     study = Study(
         settings=merged(*layers),
         layers=layers,
         method_layers=content.get("method_layers", {}),
-        budget={} if has_budgets and budget is None else _budget(budget),
+        budget=_shared_budget(budget, vary, scenarios),
         methods=methods,
         seeds=seeds,
         tuning_seeds=_seeds("tuning.seeds", tuning.get("seeds", [default_tuning_seed(seeds)])),
@@ -122,27 +114,42 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
         has_default_tuning="by" not in tuning and tuning.get("metric") is None,
         targets=_targets(content.get("target")),
-        metric=None if content.get("metric") is None else str(content["metric"]),
-        better=None if (better := content.get("better")) is None else check_choice("better", better, DIRECTIONS),
-        baseline=next((each.label for each in methods if not each.epochs), None),
+        metric=_metric(content.get("metric")),
+        better=_better(content.get("better")),
         figure=_figure(content.get("figure"), vary, keeps_vary),
         scenarios=scenarios,
         vary=vary,
         chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
-        tuning_metric=None if tuning.get("metric") is None else str(tuning["metric"]),
+        tuning_metric=_metric(tuning.get("metric")),
         rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
         title=_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
         extend=_extend(tuning.get("extend", 0), methods),
         prune=check_bool("tuning.prune", tuning.get("prune", False)),
+        baseline=_baseline(content.get("baseline"), methods),
     )
-    if (baseline := content.get("baseline")) is not None:
-        study = replace(study, baseline=check_choice("baseline", str(baseline), [each.label for each in methods]))
     _check_size(study)
     _check_tuning(study)
     return study
+
+
+def _replace_sections(content: dict[str, Any], changes: dict[str, Any]) -> None:
+    """Apply the changes that remove or replace a key of the study as a whole. They are removed from ``changes``."""
+    whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims", "limitations")
+    for key in (*whole, "target"):
+        if changes.pop(f"~{key}", ...) is not ...:
+            content.pop(key, None)
+    content |= {key: changes.pop(key) for key in whole if key in changes}
+
+
+def _replace_seeds_and_target(content: dict[str, Any], changes: dict[str, Any]) -> None:
+    """Move the final seeds and the targets from ``changes`` to the study, as lists."""
+    for key, name in (("seed", "seeds"), ("seeds", "seeds"), ("target", "target")):
+        if key in changes:
+            value = changes.pop(key)
+            content[name] = value if value is None or isinstance(value, list) else [value]
 
 
 def _on_base(content: dict[str, Any]) -> dict[str, Any]:
@@ -365,6 +372,35 @@ def _budget(value: Any) -> dict[str, float]:
         else check_number(f"budget.{key}", parse_scalar(each), above=0)
         for key, each in budget.items()
     }
+
+
+def _check_varied_budget(budget: Any, vary: Mapping[str, Any]) -> None:
+    varied_limits = vary.keys() & LIMITS
+    if varied_limits and (other := _mapping("budget", budget).keys() - varied_limits):
+        raise ConfigError(f"budget: has {other.pop()}, but vary sets the budget; leave out one of them")
+
+
+def _shared_budget(value: Any, vary: Mapping[str, Any], scenarios: Mapping[str, Scenario]) -> dict[str, float]:
+    """Return the budget of the whole study, which may be missing if each case has its own."""
+    has_budgets = vary.keys() & LIMITS or (scenarios and all(each.budget for each in scenarios.values()))
+    if has_budgets and value is None:
+        return {}
+    return _budget(value)
+
+
+def _metric(value: Any) -> str | None:
+    return None if value is None else str(value)
+
+
+def _better(value: Any) -> str | None:
+    return None if value is None else check_choice("better", value, DIRECTIONS)
+
+
+def _baseline(value: Any, methods: Iterable[Method]) -> str | None:
+    """Return the label of the baseline; default: the first method that is no reference."""
+    if value is None:
+        return next((each.label for each in methods if not each.epochs), None)
+    return check_choice("baseline", str(value), [each.label for each in methods])
 
 
 def _figure(value: Any, varied: Collection[str], keeps_vary: bool) -> dict[str, Any]:

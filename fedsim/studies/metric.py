@@ -42,19 +42,9 @@ def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float],
         if is_tuned:
             raise ConfigError("grid: the problem has no metric by which a value could be chosen")
         return
-    # Strategies may evaluate further models, as in nodes_accuracy.
-    measured = next(
-        (name for name in (metric, *initial) if name in initial and f"_{metric}".endswith(f"_{name}")), None
-    )
+    measured = _measured_by_problem(metric, initial)
     if OF_CLIENTS.fullmatch(metric) and metric not in initial:
-        if not assembly.problem.client_parts:
-            raise ConfigError(f"metric={metric}: clients hold out no examples; add problem.client_test=0.2")
-        if measured is None and not metric.endswith(("_std", "_worst")) and not metric.endswith("_backdoor"):
-            raise ConfigError(f"metric={metric}: is not measured, {suggest(metric.partition('_')[2], initial)}")
-        if not assembly.client_eval_every:
-            raise ConfigError(f"metric={metric}: needs client_eval_every=1 or more")
-        if is_tuned and "validation" not in assembly.problem.client_parts:
-            raise ConfigError(f"metric={metric}: test data must not decide; add problem.client_validation=0.1")
+        _check_metric_of_clients(metric, assembly, initial, is_tuned)
     elif measured is not None or OF_THE_ENGINE.fullmatch(metric):
         if is_tuned:
             validation_column(measured or metric, initial, assembly.config, has_known_solution(assembly.problem))
@@ -63,3 +53,22 @@ def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float],
     if measured is not None and measured.endswith("accuracy") and initial[measured] <= 1:  # else it is in per cent
         for level in study.targets:
             check_accuracy("target", level)
+
+
+def _measured_by_problem(metric: str, initial: Mapping[str, float]) -> str | None:
+    """Return the problem's metric behind a name. Strategies may evaluate further models, as in ``nodes_accuracy``."""
+    if metric in initial:
+        return metric
+    return next((name for name in initial if metric.endswith(f"_{name}")), None)
+
+
+def _check_metric_of_clients(metric: str, assembly: Assembly, initial: Mapping[str, float], is_tuned: bool) -> None:
+    splits = assembly.problem.client_parts
+    if not splits:
+        raise ConfigError(f"metric={metric}: clients hold out no examples; add problem.client_test=0.2")
+    if _measured_by_problem(metric, initial) is None and not metric.endswith(("_std", "_worst", "_backdoor")):
+        raise ConfigError(f"metric={metric}: is not measured, {suggest(metric.partition('_')[2], initial)}")
+    if not assembly.client_eval_every:
+        raise ConfigError(f"metric={metric}: needs client_eval_every=1 or more")
+    if is_tuned and "validation" not in splits:
+        raise ConfigError(f"metric={metric}: test data must not decide; add problem.client_validation=0.1")

@@ -401,35 +401,44 @@ class Plan:
         (run,) = self.runs(method, point, (self.study.tuning_seeds if is_tuned else self.study.seeds)[:1])
         assembly = Assembly({**run.config, "out": None}, run.choices)
         is_reference = isinstance(assembly.strategy, Reference)
-        if is_reference and not method.epochs:
-            raise ConfigError("is a reference line, which has a budget of its own; add epochs: 20 or similar")
-        if method.epochs and not is_reference:
-            raise ConfigError(f"epochs={method.epochs}: is for centralized and local; did you mean local.epochs?")
+        _check_epochs(method, is_reference)
         self.has_workers |= run.choices["pool"] != "inline"
+        self._check_metrics(self._studies[method.case], assembly, is_tuned)
+        if (allowed := self._checks.check(assembly)) and not is_reference:
+            rivals = self._allowed.setdefault((method.case, assembly.clients), {})
+            rivals[method.label] = max(allowed, rivals.get(method.label, allowed))
+        self._check_claims(method, assembly)
+        if self._checks.runs_here:
+            self.checked.add(without_seed(run.config, run.choices))
+        self._note_folds(method, getattr(assembly.problem, "data", None))
+        if point == method.points[0]:
+            self._check_label(method, run.choices["strategy"])
+
+    def _check_metrics(self, study: Study, assembly: Assembly, is_tuned: bool) -> None:
+        """Check that a run measures the metric of its case's study, and that of the tuning."""
         if not assembly.eval_every:
             raise ConfigError("eval_every=0: a study needs evaluations; take 1 or more")
+        initial = self._initial_metrics(assembly)
+        check_metric(study, assembly, initial, is_tuned and study.tuning_metric is None)
+        if is_tuned and study.tuning_metric is not None:
+            check_metric(replace(study, metric=study.tuning_metric, targets=()), assembly, initial, True)
+
+    def _initial_metrics(self, assembly: Assembly) -> dict[str, float]:
+        """Return the metrics of a run's initial model, and note the findings on data that are loaded for this."""
         key = data_key(assembly)
         if key not in self._metrics:
             problem = self._checks.problem_of(assembly)
             self._metrics[key] = problem.evaluate(problem.initial())
             if isinstance(problem, LabelledProblem) and problem.findings is not None:
                 self.findings.update(problem.findings.lines)
-        study = self._studies[method.case]
-        check_metric(study, assembly, self._metrics[key], is_tuned and study.tuning_metric is None)
-        if is_tuned and study.tuning_metric is not None:
-            check_metric(replace(study, metric=study.tuning_metric, targets=()), assembly, self._metrics[key], True)
-        if (allowed := self._checks.check(assembly)) and not is_reference:
-            rivals = self._allowed.setdefault((method.case, assembly.clients), {})
-            rivals[method.label] = max(allowed, rivals.get(method.label, allowed))
+        return self._metrics[key]
+
+    def _check_claims(self, method: Method, assembly: Assembly) -> None:
+        """Reject a claim about the energy of a method whose runs do not count it."""
         for claim in next(case.claims for case, _ in self.cases):
             is_compared = method.case in claim.cases and method.label in (claim.method, *claim.against)
             if claim.by == JOULES and is_compared and not isinstance(assembly.system.costs, Energy):
                 raise ConfigError(f"claims: by={JOULES}: {limited_costs()[JOULES].if_missing}")
-        if self._checks.runs_here:
-            self.checked.add(without_seed(run.config, run.choices))
-        self._note_folds(method, getattr(assembly.problem, "data", None))
-        if point == method.points[0]:
-            self._check_label(method, run.choices["strategy"])
 
     def _note_folds(self, method: Method, data: Any) -> None:
         """Record the folds of a method, given the source of its data."""
@@ -449,3 +458,10 @@ class Plan:
                 self.warnings.append(
                     f"{method.label}: runs strategy={strategy}, because a label chooses nothing; add strategy: {choice}"
                 )
+
+
+def _check_epochs(method: Method, is_reference: bool) -> None:
+    if is_reference and not method.epochs:
+        raise ConfigError("is a reference line, which has a budget of its own; add epochs: 20 or similar")
+    if method.epochs and not is_reference:
+        raise ConfigError(f"epochs={method.epochs}: is for centralized and local; did you mean local.epochs?")
