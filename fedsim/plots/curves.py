@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Literal, Unpack, get_args
+from typing import Any, Literal, NamedTuple, Unpack, get_args
 
 import numpy as np
 from matplotlib.artist import Artist
@@ -73,6 +73,30 @@ MAXIMUM_LEGEND = 30
 """Maximum number of groups in the legend of an overview."""
 
 
+class _Plot(NamedTuple):
+    """What the curves of a panel show."""
+
+    x: XAxis
+    metric: str
+    options: CurveOptions
+    geometric: bool
+    """Whether means over seeds are geometric."""
+
+    @property
+    def band(self) -> Band:
+        return self.options.get("band") or "range"
+
+
+class _Drawn(NamedTuple):
+    """What the limits and the note of a panel depend on."""
+
+    positions: list[Floats]
+    """The x values of each of ``means``; NaN for a horizontal line."""
+    means: list[Floats]
+    on_own_rows: list[str]
+    """The texts of the groups that are measured on each site's own test rows."""
+
+
 def metric_against(
     runs: Runs, x: XAxis, metric: str | None = None, ax: Axes | None = None, **options: Unpack[FigureOptions]
 ) -> Axes:
@@ -121,54 +145,84 @@ def draw_curves(
     looks = looks or Looks(among or groups)
     all_runs = [run for group in groups.values() for run in group]
     metric = metric or default_metric(all_runs)
-    for run in all_runs:
+    _check_metric(groups, metric)
+    scale = options.get("yscale") or default_scale(all_runs, metric)
+    plot = _Plot(x, metric, options, geometric=scale == "log" and _suits_geometric_mean(all_runs, metric))
+    if options.get("xscale") == "log":
+        ax.set_xscale("log")
+    earlier = shown_y(ax)
+    drawn = _draw_groups(ax, groups, looks, plot)
+    _fit_axes(ax, drawn, plot, scale)
+    keep_in_view(ax, earlier)
+    format_axes(ax)
+    _label_axes(ax, x, metric, all_runs, plot.geometric and any(len(group) > 1 for group in groups.values()))
+    set_limits(ax, options)
+    format_logarithmic_ticks(ax)
+    return _note(among or groups, plot, drawn.on_own_rows)
+
+
+def _check_metric(groups: Groups, metric: str) -> None:
+    for run in (run for group in groups.values() for run in group):
         if not run.has_metric(metric):
             advice = suggest(metric, filter(run.has_metric, run.history.columns))
             if having := [label for label, group in groups.items() if all(each.has_metric(metric) for each in group)]:
                 advice = f"choose the groups that have it with --order (in Python order=): {'; '.join(having)}"
             raise ConfigError(f"metric={metric}: not in the metrics of {run.path}; {advice}")
-    columns, is_accuracy = [run.column(metric) for run in all_runs], "accuracy" in metric
-    scale = options.get("yscale") or default_scale(all_runs, metric)
-    geometric = scale == "log" and not is_accuracy and not any((column < 0).any() for column in columns)
-    band, curves = options.get("band") or "range", without_references(groups)
+
+
+def _suits_geometric_mean(runs: Sequence[Run], metric: str) -> bool:
+    return "accuracy" not in metric and not any((run.column(metric) < 0).any() for run in runs)
+
+
+def _draw_groups(ax: Axes, groups: Groups, looks: Looks, plot: _Plot) -> _Drawn:
+    """Draw a curve for each method, and a horizontal line for each reference."""
+    metric, curves = plot.metric, without_references(groups)
     opacity = 0.16 if len(curves) <= 4 else 0.1  # many overlapping bands would hide the lines
-    if options.get("xscale") == "log":
-        ax.set_xscale("log")
-    means, positions, earlier = [], [], shown_y(ax)
-    own, on_own_rows = own_means(groups, metric), []
-    for index, (label, line) in enumerate((label, looks.line(label)) for label in groups):
+    drawn, own = _Drawn([], [], []), own_means(groups, metric)
+    for index, (label, runs) in enumerate(groups.items()):
+        line = looks.line(label)
         # Without other groups, a reference is a curve against rounds. Its time and traffic mean nothing.
-        if not is_reference(groups[label][0]) or (label in curves and x == "round"):
-            points, by_run = _values_between_evaluations(groups[label], x, metric, options, geometric)
+        if not is_reference(runs[0]) or (label in curves and plot.x == "round"):
+            points, by_run = _values_between_evaluations(runs, plot)
             line.set_markevery(_marked(points, (index + 0.5) / len(groups), ax.get_xscale()))
-            if options.get("steps"):
+            if plot.options.get("steps"):
                 line.set_drawstyle("steps-post")
-            positions.append(points)
+            drawn.positions.append(points)
         else:
             points = np.array([0.0, 1.0])
-            by_run = np.array([[evaluations(run, "round", metric)[1][-1]] * 2 for run in groups[label]])
-            if own and is_judged_on_other_sites(groups[label], metric):
+            by_run = np.array([[evaluations(run, "round", metric)[1][-1]] * 2 for run in runs])
+            if own and is_judged_on_other_sites(runs, metric):
                 by_run = np.array([[each] * 2 for each in own[label] if math.isfinite(each)])
-                on_own_rows.append(looks.texts[label])
+                drawn.on_own_rows.append(looks.texts[label])
             line.set_transform(ax.get_yaxis_transform())  # x is a share of the width of the axes
-            positions.append(np.full(2, math.nan))
-        means.append(_draw_group(ax, line, points, by_run, band, geometric, opacity))
-        if band == "std" and len(by_run) > 1 and "accuracy" in metric:  # the axis of an accuracy has little margin
-            means.append(np.minimum(mean_and_band(by_run, band, geometric)[2], max(1.0, by_run.max())))
-            positions.append(positions[-1])
+            drawn.positions.append(np.full(2, math.nan))
+        drawn.means.append(_draw_group(ax, line, points, by_run, plot, opacity))
+        if plot.band == "std" and len(by_run) > 1 and "accuracy" in metric:  # the axis of an accuracy has little margin
+            drawn.means.append(np.minimum(mean_and_band(by_run, plot.band, plot.geometric)[2], max(1.0, by_run.max())))
+            drawn.positions.append(drawn.positions[-1])
+    return drawn
+
+
+def _fit_axes(ax: Axes, drawn: _Drawn, plot: _Plot, scale: str) -> None:
+    """Fit both axes to the curves, given the scale of the y axis."""
     ax.margins(x=0.01)
     ax.autoscale_view()
-    is_linear = scale == ax.get_xscale() == "linear" and not options.get("xlim") and not options.get("ylim")
-    _set_y_limits(ax, metric, _after_start(positions, means) if is_linear else np.concatenate(means), scale == "log")
-    keep_in_view(ax, earlier)
-    format_axes(ax)
-    _label_axes(ax, x, metric, all_runs, geometric and any(len(group) > 1 for group in groups.values()))
-    set_limits(ax, options)
-    format_logarithmic_ticks(ax)
-    share = options.get("smooth")
-    smoothed = f"smoothed over the last {100 * share:g} % of the run so far" if share else ""
-    rows = f"{', '.join(on_own_rows)}: on {OWN_ROWS}, mean over sites" if on_own_rows else ""
-    return "; ".join(filter(None, (literal(band_name(among or groups, band)), literal(smoothed), rows)))
+    has_limits = plot.options.get("xlim") or plot.options.get("ylim")
+    if scale == ax.get_xscale() == "linear" and not has_limits:
+        shown = _after_start(drawn.positions, drawn.means)
+    else:
+        shown = np.concatenate(drawn.means)
+    _set_y_limits(ax, plot.metric, shown, scale == "log")
+
+
+def _note(groups: Groups, plot: _Plot, on_own_rows: Sequence[str]) -> str:
+    """Return what the band shows, how curves are smoothed, and which groups are measured on their own rows."""
+    parts = [literal(band_name(groups, plot.band))]
+    if share := plot.options.get("smooth"):
+        parts.append(literal(f"smoothed over the last {100 * share:g} % of the run so far"))
+    if on_own_rows:
+        parts.append(f"{', '.join(on_own_rows)}: on {OWN_ROWS}, mean over sites")
+    return "; ".join(filter(None, parts))
 
 
 def _label_axes(ax: Axes, x: XAxis, metric: str, runs: Sequence[Run], geometric: bool) -> None:
@@ -197,10 +251,9 @@ def _after_start(positions: Sequence[Floats], means: Sequence[Floats]) -> Floats
     return np.append(later, np.clip([later.max() - half, later.min() + half], every.min(), every.max()))
 
 
-def _values_between_evaluations(
-    runs: Sequence[Run], x: XAxis, metric: str, options: CurveOptions, geometric: bool
-) -> tuple[Floats, Floats]:
+def _values_between_evaluations(runs: Sequence[Run], plot: _Plot) -> tuple[Floats, Floats]:
     """Return points on the x axis, and the values ``[runs, points]`` of each run there."""
+    x, metric, options, geometric = plot
     unit = MEGABYTE if x == "bytes" else 1.0
     by_run = [(xs / unit, values) for xs, values in (evaluations(run, x, metric) for run in runs)]
     limits, logarithmic = options.get("xlim") or (None, None), options.get("xscale") == "log"
@@ -224,14 +277,12 @@ def _marked(points: Floats, offset: float, scale: str) -> list[int]:
     return sorted({int(np.abs(places - places[0] - share * np.ptp(places)).argmin()) for share in shares})
 
 
-def _draw_group(
-    ax: Axes, line: Line2D, points: Floats, by_run: Floats, band: Band, geometric: bool, opacity: float
-) -> Floats:
+def _draw_group(ax: Axes, line: Line2D, points: Floats, by_run: Floats, plot: _Plot, opacity: float) -> Floats:
     """Draw the mean of values ``[runs, points]`` as ``line``, with a band or single seeds, and return the mean."""
     with np.errstate(invalid="ignore"):
         mean, low, high, by_run = (
             np.where(np.abs(each) < MAXIMUM_VALUE, each, math.nan)
-            for each in (*mean_and_band(by_run, band, geometric), by_run)
+            for each in (*mean_and_band(by_run, plot.band, plot.geometric), by_run)
         )
     line.set_data(points, mean)
     if points.size == 1 and line.get_marker() == "none":  # a line needs two points
@@ -240,12 +291,12 @@ def _draw_group(
     shared: dict[str, Any] = {"color": line.get_color(), "transform": line.get_transform()}
     shared["label"] = "_nolegend_"  # so that ax.legend(["A", "B"]) names the means
     step: Literal["post"] | None = "post" if line.get_drawstyle() == "steps-post" else None
-    if len(by_run) > 1 and band == "seeds":
+    if len(by_run) > 1 and plot.band == "seeds":
         for values in by_run:
             ax.add_line(
                 Line2D(points, values, linewidth=0.4, alpha=0.5, zorder=2, drawstyle=line.get_drawstyle(), **shared)
             )
-    elif len(by_run) > 1 and band != "none":
+    elif len(by_run) > 1 and plot.band != "none":
         ax.fill_between(points, low, high, step=step, alpha=opacity, linewidth=0, **shared)
     return mean
 

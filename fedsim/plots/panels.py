@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
@@ -13,7 +14,7 @@ from fedsim.plots.choices import own_labels
 from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, default_metric, default_scale, draw_curves, mark_targets
 from fedsim.plots.legends import explain
 from fedsim.plots.lines import Looks
-from fedsim.plots.options import CurveOptions, StyleOptions
+from fedsim.plots.options import CurveOptions, Scale, StyleOptions
 from fedsim.plots.style import COLUMN, OwnAxes, figure_of, label_size, new_figure, own_panels, share_y, title_size
 from fedsim.plots.text import literal, wrapped
 from fedsim.plots.theme import magnification
@@ -25,6 +26,14 @@ __all__: list[str] = []
 
 PAGE = 6.75
 """Width of the text of a paper with two columns, in inches."""
+
+
+class _Content(NamedTuple):
+    """What the panels of a case show. The metric is empty without groups."""
+
+    groups: Groups
+    metric: str
+    scale: Scale
 
 
 def panel_grid(
@@ -124,19 +133,13 @@ def case_curves(
     figure, panels = panel_grid([case_title(case, looks) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
     methods, name, target = looks.select(all_methods(cases)), "", list[Artist]()
     by_metric: dict[str, list[Axes]] = {}
-    drawn = [prefer_evaluated(looks.select(case.groups), lambda _: None, case.metric) for case in cases]
-    runs = [[run for group in groups.values() for run in group] for groups in drawn]
-    metrics = [(case.metric or default_metric(own)) if own else "" for case, own in zip(cases, runs, strict=True)]
-    scales = {}
-    for metric in set(metrics):
-        alike = [run for own, its in zip(runs, metrics, strict=True) if its == metric for run in own]
-        scales[metric] = options.get("yscale") or default_scale(alike, metric)
-    for panel, (case, axis), groups, metric in zip(panels, places, drawn * len(x), metrics * len(x), strict=True):
+    contents = _contents(cases, options, looks) * len(x)
+    for panel, (case, axis), (groups, metric, scale) in zip(panels, places, contents, strict=True):
         if not groups:
             continue
         if panel.get_autoscaley_on():  # otherwise the user has set its limits
             by_metric.setdefault(metric, []).append(panel)
-        own: CurveOptions = {**options, "yscale": scales[metric]}
+        own: CurveOptions = {**options, "yscale": scale}
         if axis != x[0]:
             own["xlim"] = None
         note = draw_curves(panel, groups, axis, metric, own, methods, looks)
@@ -150,3 +153,15 @@ def case_curves(
     lines = [looks.line(label) for label in methods] if len(methods) <= MAXIMUM_LEGEND else []
     explain(panels[-1], [*lines, *target], (name + remark).removeprefix("; "), ax is None, looks.legend)
     return figure
+
+
+def _contents(cases: Sequence[Case], options: CurveOptions, looks: Looks) -> list[_Content]:
+    """Return what each case shows. Cases with the same metric have the same scale."""
+    drawn = [prefer_evaluated(looks.select(case.groups), lambda _: None, case.metric) for case in cases]
+    runs = [[run for group in groups.values() for run in group] for groups in drawn]
+    metrics = [(case.metric or default_metric(own)) if own else "" for case, own in zip(cases, runs, strict=True)]
+    scales = {}
+    for metric in set(metrics):
+        alike = [run for own, its in zip(runs, metrics, strict=True) if its == metric for run in own]
+        scales[metric] = options.get("yscale") or default_scale(alike, metric)
+    return [_Content(groups, metric, scales[metric]) for groups, metric in zip(drawn, metrics, strict=True)]
