@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
@@ -54,24 +55,11 @@ def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]
     if (whole := present_label(groups, name)) in groups:
         return dict.fromkeys(groups, whole)
     settings = distinctions(groups)  # for each group the settings in which the groups differ
-    baselines = [label for label in groups if settings[label].get("strategy") == name.lower()]
-    baselines = [label for label in baselines if not own_mark(groups[label][0])] or baselines
-    if not baselines:
-        strategies = [values["strategy"] for values in settings.values() if "strategy" in values]
-        known = dict.fromkeys([*groups, *strategies])
-        raise ConfigError(f"baseline={name}: no such group, {suggest(name, known)}")
+    baselines = _groups_of_strategy(groups, settings, name)
     # A reference has its own budget, which is no other condition.
     matches = {label: baselines[0] for label in groups if len(baselines) == 1 and is_reference(groups[label][0])}
     for ignored in (("strategy",), METHOD_SETTINGS):
-        conditions = {
-            label: frozenset(item for item in values.items() if item[0].partition(".")[0] not in ignored)
-            for label, values in settings.items()
-        }
-        baselines_with = defaultdict(list)
-        for baseline in baselines:
-            baselines_with[conditions[baseline]].append(baseline)
-        for label in groups:
-            fitting = baselines_with[conditions[label]]
+        for label, fitting in _fitting_baselines(settings, baselines, ignored).items():
             if len(fitting) > 1 and ignored == ("strategy",):
                 raise ConfigError(f"baseline={name}: fits several groups ({'; '.join(fitting)}), give the label of one")
             if len(fitting) == 1:
@@ -80,3 +68,27 @@ def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]
         warn(f"{named_groups(unlike)}: paired with {baselines[0]}, although more than the method differs")
         return dict.fromkeys(groups, baselines[0])
     return matches
+
+
+def _groups_of_strategy(groups: Groups, settings: Mapping[str, Mapping[str, str]], name: str) -> list[str]:
+    """Return the groups with this strategy. Variants with the user's own parts count only if there are no others."""
+    labels = [label for label in groups if settings[label].get("strategy") == name.lower()]
+    if not labels:
+        strategies = [values["strategy"] for values in settings.values() if "strategy" in values]
+        known = dict.fromkeys([*groups, *strategies])
+        raise ConfigError(f"baseline={name}: no such group, {suggest(name, known)}")
+    return [label for label in labels if not own_mark(groups[label][0])] or labels
+
+
+def _fitting_baselines(
+    settings: Mapping[str, Mapping[str, str]], baselines: Sequence[str], ignored: Collection[str]
+) -> dict[str, list[str]]:
+    """Return for each group the baselines that have its settings, apart from those of the ``ignored`` parts."""
+    conditions = {
+        label: frozenset(item for item in values.items() if item[0].partition(".")[0] not in ignored)
+        for label, values in settings.items()
+    }
+    baselines_with = defaultdict(list)
+    for baseline in baselines:
+        baselines_with[conditions[baseline]].append(baseline)
+    return {label: baselines_with[own] for label, own in conditions.items()}

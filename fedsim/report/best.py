@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from fedsim.core.checks import suggest
@@ -30,29 +30,16 @@ def keep_best(
         ConfigError: if the runs do not differ in a key, or no group is complete.
     """
     differences = configuration_differences(groups)
-    tuned: set[str] = set()
-    for key in keys:
-        found = {name for name in differences if is_within(name, [key, command_line_key(key)])}
-        if not found:
-            hint = suggest(key, [name.removesuffix("._target_") for name in differences])
-            raise ConfigError(f"best={key}: the groups do not differ in this setting, {hint}")
-        tuned |= found
-    # The labels of each candidate, by the other settings and the tuned ones. An unfinished run has a label of its own.
-    methods: dict[tuple[str, ...], dict[tuple[str, ...], list[str]]] = {}
-    for index, label in enumerate(groups):
-        others = tuple(texts[index] for name, texts in differences.items() if name not in tuned)
-        own = tuple(texts[index] for name, texts in differences.items() if name in tuned)
-        methods.setdefault(others, {}).setdefault(own, []).append(label)
+    tuned = _tuned_settings(differences, keys)
     kept: dict[str, Sequence[Run]] = {}
     choices: dict[str, Choice] = {}
-    for method in methods.values():
-        labels = [min(each, key=lambda label: not groups[label][0].finished) for each in method.values()]
+    for method in _labels_by_method(groups, differences, tuned):
+        labels = [min(each, key=lambda label: not groups[label][0].finished) for each in method]
         if len(labels) == 1:
-            kept |= {label: groups[label] for each in method.values() for label in each}
+            kept |= {label: groups[label] for each in method for label in each}
             continue
-        runs = [[run for label in each for run in groups[label]] for each in method.values()]
-        name = ", ".join(part for part in labels[0].split(", ") if all(part in each.split(", ") for each in labels))
-        name = labels[0] if name in choices else name or "runs"
+        runs = [[run for label in each for run in groups[label]] for each in method]
+        name = _method_name(labels, taken=choices)
         candidates = _candidates(name, runs, keys, warn)
         choice = choices[name] = choose(name, candidates, criterion, warn)
         for label, candidate in zip(labels, candidates, strict=True):
@@ -61,6 +48,41 @@ def keep_best(
     if not kept:
         raise ConfigError(f"best={','.join(keys)}: every value has an unfinished run; complete the sweep first")
     return kept, choices
+
+
+def _tuned_settings(differences: Collection[str], keys: Sequence[str]) -> set[str]:
+    """Return the settings among ``differences`` that belong to one of ``keys``."""
+    tuned: set[str] = set()
+    for key in keys:
+        found = {name for name in differences if is_within(name, [key, command_line_key(key)])}
+        if not found:
+            hint = suggest(key, [name.removesuffix("._target_") for name in differences])
+            raise ConfigError(f"best={key}: the groups do not differ in this setting, {hint}")
+        tuned |= found
+    return tuned
+
+
+def _labels_by_method(
+    groups: Groups, differences: Mapping[str, Sequence[str]], tuned: Collection[str]
+) -> list[list[list[str]]]:
+    """Return the labels of each candidate of each method. An unfinished run has a label of its own.
+
+    The groups of a method differ only in ``tuned`` settings, and those of a candidate in none.
+    """
+    methods: dict[tuple[str, ...], dict[tuple[str, ...], list[str]]] = {}
+    for index, label in enumerate(groups):
+        others = tuple(texts[index] for name, texts in differences.items() if name not in tuned)
+        own = tuple(texts[index] for name, texts in differences.items() if name in tuned)
+        methods.setdefault(others, {}).setdefault(own, []).append(label)
+    return [list(candidates.values()) for candidates in methods.values()]
+
+
+def _method_name(labels: Sequence[str], taken: Collection[str]) -> str:
+    """Return what the labels of all candidates have in common, or the first label if that name is taken."""
+    name = ", ".join(part for part in labels[0].split(", ") if all(part in each.split(", ") for each in labels))
+    if name in taken:
+        return labels[0]
+    return name or "runs"
 
 
 def _value(run: Run, key: str) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 import numpy as np
@@ -88,15 +88,34 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking], declare
     if (comparison.target.is_automatic or declared == "late") and "late" in ranked:
         return "late"
     runs = [run for runs in without_references(comparison.groups).values() for run in runs]
+    cost = declared or _cost_of_budget(runs)
+    if cost not in ranked or not _can_decide(ranked[cost]):
+        return "late" if "late" in ranked else None
+    if not declared and _rounds_are_fairer(runs, ranked, cost):
+        return "rounds"
+    return cost
+
+
+def _cost_of_budget(runs: Collection[Run]) -> str:
+    """Return the cost, other than rounds, whose limit all runs have and most have used up; ``time`` without one."""
     budgets = {key: cost.limit for key, cost in COSTS.items() if cost.limit and key != "rounds"}
     given = [cost for cost, key in budgets.items() if all(run.setting(key) is not None for run in runs)]
     stops = [run.summary.get("stopped") for run in runs]
-    cost = declared or max(given, key=lambda cost: stops.count(budgets[cost]), default="time")
-    if cost in ranked and ranked[cost].first and any(each.value for each in _values(ranked[cost].samples.values())):
-        use_rounds = "rounds" in ranked and _ends_early(ranked[cost]) and not _ends_early(ranked["rounds"])
-        use_rounds |= cost == "time" and _time_counts_rounds(runs)
-        return "rounds" if use_rounds and "rounds" in stops and not declared else cost
-    return "late" if "late" in ranked else None
+    return max(given, key=lambda cost: stops.count(budgets[cost]), default="time")
+
+
+def _can_decide(ranking: Ranking) -> bool:
+    """Return whether some run reaches the target, and not every initial model does."""
+    return bool(ranking.first) and any(each.value for each in _values(ranking.samples.values()))
+
+
+def _rounds_are_fairer(runs: Collection[Run], ranked: Mapping[str, Ranking], cost: str) -> bool:
+    """Return whether a budget of rounds has ended some run, and a cost then misleads or only counts rounds."""
+    if not any(run.summary.get("stopped") == "rounds" for run in runs):
+        return False
+    if "rounds" in ranked and _ends_early(ranked[cost]) and not _ends_early(ranked["rounds"]):
+        return True
+    return cost == "time" and _time_counts_rounds(runs)
 
 
 def _time_counts_rounds(runs: Collection[Run]) -> bool:

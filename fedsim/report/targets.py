@@ -81,18 +81,10 @@ def choose_target(
         check_choice("better", better, DIRECTIONS)
     all_runs = [run for runs in groups.values() for run in runs]
     runs = [run for run in all_runs if run.evaluated] or all_runs
-    in_all = set.intersection(*(set(metrics_of(run)) for run in runs))
-    common = [name for name in metrics_of(runs[0]) if name in in_all]
-    if metric is not None and metric not in common:
-        # The baseline of an attack may have no attack at all, and then no target class with which to measure it.
-        if metric != "backdoor" or not any(run.has_metric(metric) for run in runs):
-            raise ConfigError(f"metric={metric}: not in the metrics of every run, {suggest(metric, common)}")
-        warn("some runs have no column backdoor; the baseline attack=backdoor attack.share=0 has it")
-    main = main_metric(common)
-    metric = metric or _like_with_like(main, runs, warn)
-    if metric is None and runs[0].evaluated:
-        known = ", ".join(name for name in common if name not in METRIC_COLUMNS) or "there is none"
-        raise ConfigError(f"report: the runs have no metric in common; name one with --metric ({known})")
+    common = _common_metrics(runs)
+    if metric is not None:
+        _check_metric(metric, runs, common, warn)
+    metric = metric or _default_metric(runs, common, warn)
     if metric is None or metric == "round":
         if better == "smaller":
             raise ConfigError("better=smaller: the report compares rounds, not a metric; leave it out")
@@ -103,15 +95,47 @@ def choose_target(
     better = better or _direction_in(runs, metric, warn)
     if level is not None:
         return Target(metric, column, check_level(groups, metric, level), is_automatic=False, better=better)
-    groups = without_references(groups)  # they need no time to reach a target
-    setting, *other_settings = {run.setting("target") for run in runs if not is_reference(run)} or {None}
-    setting_refers_to = "distance" if "distance" in common else main
-    if all(run.setting("problem.monitor") == "personal" for run in runs):
-        setting_refers_to = f"{PERSONAL}{main}"
-    if setting is not None and not other_settings and metric.replace("val_", "", 1) == setting_refers_to:
-        return Target(metric, column, check_number("target", setting), is_automatic=False, better=better)
-    level = _highest_common_level(groups, column) if better == "larger" else None
+    level = _stated_level(runs, metric, common)
+    if level is not None:
+        return Target(metric, column, level, is_automatic=False, better=better)
+    if better == "larger":
+        level = _highest_common_level(without_references(groups), column)  # references need no time to reach it
     return Target(metric, column, level, is_automatic=level is not None, better=better)
+
+
+def _common_metrics(runs: Sequence[Run]) -> list[str]:
+    in_all = set.intersection(*(set(metrics_of(run)) for run in runs))
+    return [name for name in metrics_of(runs[0]) if name in in_all]
+
+
+def _check_metric(metric: str, runs: Sequence[Run], common: Sequence[str], warn: Warn) -> None:
+    if metric in common:
+        return
+    # The baseline of an attack may have no attack at all, and then no target class with which to measure it.
+    if metric != "backdoor" or not any(run.has_metric(metric) for run in runs):
+        raise ConfigError(f"metric={metric}: not in the metrics of every run, {suggest(metric, common)}")
+    warn("some runs have no column backdoor; the baseline attack=backdoor attack.share=0 has it")
+
+
+def _default_metric(runs: Sequence[Run], common: Sequence[str], warn: Warn) -> str | None:
+    """Return the metric to compare if the user names none; None if the runs have no evaluations."""
+    metric = _like_with_like(main_metric(common), runs, warn)
+    if metric is None and runs[0].evaluated:
+        known = ", ".join(name for name in common if name not in METRIC_COLUMNS) or "there is none"
+        raise ConfigError(f"report: the runs have no metric in common; name one with --metric ({known})")
+    return metric
+
+
+def _stated_level(runs: Sequence[Run], metric: str, common: Sequence[str]) -> float | None:
+    """Return the setting ``target``, if it is the same in all runs and refers to this metric."""
+    setting, *other_settings = {run.setting("target") for run in runs if not is_reference(run)} or {None}
+    main = main_metric(common)
+    refers_to = "distance" if "distance" in common else main
+    if all(run.setting("problem.monitor") == "personal" for run in runs):
+        refers_to = f"{PERSONAL}{main}"
+    if setting is None or other_settings or metric.replace("val_", "", 1) != refers_to:
+        return None
+    return check_number("target", setting)
 
 
 def _like_with_like(main: str | None, runs: Sequence[Run], warn: Warn) -> str | None:
