@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, NamedTuple, Unpack
 
 from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
@@ -24,7 +24,15 @@ from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import has_scenarios, lists_cases
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 from fedsim.runs.grouping.study_record import StudyRecord
-from fedsim.runs.loading import Warn
+
+
+class _Output(NamedTuple):
+    """Where and how a report is written; see the arguments of :func:`main`."""
+
+    folder: Path | None
+    format: str | None
+    html: bool
+    overwrite: bool
 
 
 def main(
@@ -76,69 +84,100 @@ def main(
     drawn: dict[str, Any] = dict(figure_options(options))
     if by is not None and not best:
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
-    folder = common_folder(directories) if out is None else Path(out)
-    if html and folder is None:
-        raise ConfigError("html: the runs have no common folder; name a folder for the page with --out")
-    if folder is not None:
-        check_outputs(folder, file_names(html, format == "latex"), overwrite)
+    output = _Output(common_folder(directories) if out is None else Path(out), format, html, overwrite)
+    _check_output(output, directories)
+    is_whole_study = _is_study(directories) and not best
+
     warnings: list[str] = []
+    groups: Groups = {}
+    tried: list[TextTable] = []
+    if best:
+        level = target[0] if isinstance(target, Sequence) else target
+        criterion = {"by": by or "final", "metric": metric, "better": better, "level": level, "in_a_row": in_a_row or 1}
+        groups, tried = _best(directories, best, warnings, **criterion)
+    make = partial(
+        make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
+    )
+    report = make(groups or directories, warnings=warnings, extra_tables=tried)
+
+    has_table = table or (columns, value) != (None, None)
+    if has_table:
+        show_table(report.table(columns, value=value), format, output.folder, overwrite)
+    elif format is not None and is_whole_study and not (_has_cases(directories) or report.claims):
+        # Programs read this output, which has never had the target and the baseline of a study without claims.
+        plain = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
+        if plain.tables != report.tables:
+            print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
+        plain.print(format)
+    else:
+        report.print(format)
+    _write_and_announce(report, output, drawn, is_whole_study, has_table)
+    return 0
+
+
+def _is_study(directories: Sequence[str]) -> bool:
+    return len(directories) == 1 and lists_cases(Path(directories[0]))
+
+
+def _has_cases(directories: Sequence[str]) -> bool:
+    return _is_study(directories) and has_scenarios(Path(directories[0]))
+
+
+def _check_output(output: _Output, directories: Sequence[str]) -> None:
+    """Check that the files of the report may be written, before any run is read."""
+    if output.folder is None:
+        if output.html:
+            raise ConfigError("html: the runs have no common folder; name a folder for the page with --out")
+        return
+    check_outputs(output.folder, file_names(output.html, output.format == "latex"), output.overwrite)
+    if _has_cases(directories):
+        check_outputs(output.folder, FIGURE_FILES, output.overwrite)
+
+
+def _best(
+    directories: Sequence[str], keys: Sequence[str], warnings: list[str], **criterion: Any
+) -> tuple[Groups, list[TextTable]]:
+    """Return the groups with the best values of some settings, and the table of all that were tried.
+
+    Warnings are printed, and added to ``warnings``.
+    """
 
     def warn(line: str) -> None:
         warnings.append(line)
         print_warning(line)
 
-    is_study = len(directories) == 1 and lists_cases(Path(directories[0]))
-    has_cases = is_study and has_scenarios(Path(directories[0]))
-    if has_cases and folder is not None:
-        check_outputs(folder, FIGURE_FILES, overwrite)
-    groups: Groups = {}
-    tried: list[TextTable] = []
-    if best:
-        if has_cases:
-            raise ConfigError(f"best={best[0]}: the study has chosen its settings in each scenario; leave it out")
-        if is_study:
-            for line in StudyRecord.read(Path(directories[0])).warnings:
-                warn(line)
-        level = target[0] if isinstance(target, Sequence) else target
-        criterion = {"by": by or "final", "metric": metric, "better": better, "level": level, "in_a_row": in_a_row or 1}
-        groups, tried = _best(as_groups(directories, warn), best, warn, **criterion)
-    make = partial(
-        make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
-    )
-    printed = report = make(groups or directories, warnings=warnings, extra_tables=tried)
-    usual = report.table(columns, value=value) if table or (columns, value) != (None, None) else None
-    if format is not None and is_study and not (usual or has_cases or best or report.claims):
-        # Programs read this output, which has never had the target and the baseline of a study without claims.
-        printed = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
-        if printed.tables != report.tables:
-            print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
-    if usual:
-        show_table(usual, format, folder, overwrite)
-    else:
-        printed.print(format)
-    if folder is None:
-        message = "no figure: the runs have no common folder; name a folder with --out"
-    else:
-        if is_study and not best:
-            drawn = study_figure(report, report._with_stated(drawn))
-        message = _write(report, folder, html, format == "latex" and not usual, overwrite, drawn)
-        if usual:
-            message += f"\n{table_files(folder)}"
-        else:
-            message += older_table(folder)
-    # With the formats for other programs, standard output contains only the tables.
-    print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
-    return 0
+    if _has_cases(directories):
+        raise ConfigError(f"best={keys[0]}: the study has chosen its settings in each scenario; leave it out")
+    if _is_study(directories):
+        for line in StudyRecord.read(Path(directories[0])).warnings:
+            warn(line)
+    groups = as_groups(directories, warn)
 
-
-def _best(groups: Groups, keys: Sequence[str], warn: Warn, **criterion: Any) -> tuple[Groups, list[TextTable]]:
-    """Return the groups with the best values of some settings, and the table of all that were tried."""
     from fedsim.report.best import keep_best  # imports torch, which takes seconds
     from fedsim.report.choice import choice_table, criterion_for
 
     runs = [run for each in prefer_finished(groups).values() for run in each]
     kept, choices = keep_best(groups, ",".join(keys).split(","), criterion_for(runs, warn=warn, **criterion), warn)
     return kept, [choice_table(choices)] if choices else []
+
+
+def _write_and_announce(
+    report: Report, output: _Output, drawn: dict[str, Any], is_study: bool, has_table: bool
+) -> None:
+    """Write the files of a report if there is a folder, and print their names."""
+    folder, format, html, overwrite = output
+    if folder is None:
+        message = "no figure: the runs have no common folder; name a folder with --out"
+    else:
+        if is_study:
+            drawn = study_figure(report, report._with_stated(drawn))
+        message = _write(report, folder, html, format == "latex" and not has_table, overwrite, drawn)
+        if has_table:
+            message += f"\n{table_files(folder)}"
+        else:
+            message += older_table(folder)
+    # With the formats for other programs, standard output contains only the tables.
+    print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
 
 
 def show_table(table: ResultsTable, format: str | None, folder: Path | None, overwrite: bool) -> None:

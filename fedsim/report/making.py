@@ -21,10 +21,11 @@ from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
-from fedsim.report.targets import check_level, choose_target
+from fedsim.report.targets import Target, check_level, choose_target
 from fedsim.runs.grouping.cases import Case, cases_of_runs, listed_cases, relabelled_cases
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.groups import (
+    Groups,
     Labels,
     Runs,
     as_groups,
@@ -142,28 +143,49 @@ def _report_of_groups(
     if baseline not in groups:  # the label from before the renaming
         baseline = dict(zip(found, groups, strict=True)).get(baseline or "", baseline)
     complete = prefer_finished(groups)
-    levels = target if isinstance(target, Sequence) else [] if target is None else [target]
+    levels = _levels(target)
     first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
     first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1))
-    if in_a_row > 1 and first.level is None:
-        note(_no_streak(in_a_row))
-    elif in_a_row > 1 and any(run.summary.get("stopped") == "target" for runs in groups.values() for run in runs):
-        note(f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without")
+    for line in _streak_warnings(groups, first, in_a_row):
+        note(line)
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
     # Groups that a study or the user has set were not compared by `as_groups`.
     caveats = concurrency_warnings(complete, are_methods=isinstance(runs, Mapping))
     for line in (*caveats, *origin_warnings(found), *unequal_conditions(complete), *run_warnings(groups)):
         note(line)
-    single = [each[0] for each in without_references(complete).values() if len(each) == 1]
-    is_automatic = not isinstance(runs, Mapping) and not any(map(group_name, single))
-    if is_automatic and len({str(run.seed) for run in single}) > 1:
-        note(f"{len(single)} groups have one run each; to average runs as seeds, start them with the same group=NAME")
+    if not isinstance(runs, Mapping):
+        for line in _ungrouped_seeds(complete):
+            note(line)
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
     report = Report(comparison, lines, notes, extra_tables, failed, rank_by=rank_by, caveats=caveats)
     for line in (*divergence_warnings(comparison), *spacing_warnings(comparison, report.measure)):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
     return report
+
+
+def _levels(target: float | Sequence[float] | None) -> Sequence[float]:
+    if target is None:
+        return []
+    return target if isinstance(target, Sequence) else [target]
+
+
+def _streak_warnings(groups: Groups, target: Target, in_a_row: int) -> list[str]:
+    if in_a_row <= 1:
+        return []
+    if target.level is None:
+        return [_no_streak(in_a_row)]
+    if any(run.summary.get("stopped") == "target" for runs in groups.values() for run in runs):
+        return [f"in_a_row={in_a_row}: some runs have stopped at their own target, and may miss it; run them without"]
+    return []
+
+
+def _ungrouped_seeds(groups: Groups) -> list[str]:
+    """Return a warning if unnamed groups of one run have different seeds, and so may be meant as one group."""
+    single = [each[0] for each in without_references(groups).values() if len(each) == 1]
+    if any(map(group_name, single)) or len({str(run.seed) for run in single}) < 2:
+        return []
+    return [f"{len(single)} groups have one run each; to average runs as seeds, start them with the same group=NAME"]
 
 
 def report_of_cases(
@@ -179,50 +201,72 @@ def report_of_cases(
     A study without scenarios and without a varied setting gets a plain report. Each verdict repeats the ``caveats``.
     """
     given = {key: each for key, each in options.items() if each is not None}
-
-    def report(case: Case, **more: Any) -> Report:
-        baseline = case.baseline if case.baseline in case.groups and len(case.groups) > 1 else None
-        own: dict[str, Any] = {"target": case.targets, "metric": case.metric, "better": case.better}
-        if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
-            own = {}  # the study's target is a level of its own metric
-        own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
-        made = _report_of_groups(case.groups, rank_by=case.rank_by, **own | given, **more)
-        return replace(made, is_study=True, caveats=[*made.caveats, *caveats])
-
-    def claims(reports: Mapping[str, Report]) -> list[ClaimResult]:
-        is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}
-        deciding = {
-            label: (each.measure if is_as_stated else "", each.rankings[each.measure])
-            for label, each in reports.items()
-            if cases[0].claims and each.measure
-        }
-        return [with_disagreements(each, deciding) for each in claim_results(cases)]
-
-    of_study: dict[str, Any] = {"title": cases[0].title, "name": cases[0].name, "limitations": _limitations(cases)}
-    # The limits and the scale of the y axis belong to the study's metric.
-    stated = cases[0].figure.items()
-    of_study["figure_options"] = {key: each for key, each in stated if not ("metric" in given and key.startswith("y"))}
+    of_study = _stated_by_study(cases, given)
     if not cases[0].label:
-        only = report(cases[0], warn=warn, warnings=warnings, notes=notes)
-        only = replace(only, claims=claims({"": only}), **of_study)
+        only = _report_of_case(cases[0], given, caveats, warn=warn, warnings=warnings, notes=notes)
+        only = replace(only, claims=_claims(cases, {"": only}, given), **of_study)
         remarks = [*_trials(cases), *_tuning_remarks(cases[0], only)]
         return replace(only, remarks=remarks) if remarks else only
-    reports = {case.label: _without_automatic_target(report(case, warn=_ignore)) for case in cases}
-    if all(each.comparison.target.level is None for each in reports.values()):
-        for label, each in reports.items():
-            if (count := each.comparison.target.in_a_row) > 1:
-                reports[label] = replace(each, warnings=list(dict.fromkeys([*each.warnings, _no_streak(count)])))
+    reports = {
+        case.label: _without_automatic_target(_report_of_case(case, given, caveats, warn=_ignore)) for case in cases
+    }
+    reports = _with_streak_warnings(reports)
+    lines = [line for line in _warnings_of_cases(cases, reports) if line not in warnings]
+    for line in lines:
+        warn(line)
+    remarks = _trials(cases) + [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
+    of_study["claims"] = _claims(cases, reports, given)
+    return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
+
+
+def _stated_by_study(cases: Sequence[Case], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a report that the study's file states."""
+    first = cases[0]
+    # The limits and the scale of the y axis belong to the study's metric.
+    figure = {key: each for key, each in first.figure.items() if not ("metric" in given and key.startswith("y"))}
+    return {"title": first.title, "name": first.name, "limitations": _limitations(cases), "figure_options": figure}
+
+
+def _report_of_case(case: Case, given: dict[str, Any], caveats: Sequence[str], **more: Any) -> Report:
+    """Return the report of one case. The ``given`` options replace those of the study."""
+    baseline = case.baseline if case.baseline in case.groups and len(case.groups) > 1 else None
+    own: dict[str, Any] = {"target": case.targets, "metric": case.metric, "better": case.better}
+    if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
+        own = {}  # the study's target is a level of its own metric
+    own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
+    made = _report_of_groups(case.groups, rank_by=case.rank_by, **own | given, **more)
+    return replace(made, is_study=True, caveats=[*made.caveats, *caveats])
+
+
+def _claims(cases: Sequence[Case], reports: Mapping[str, Report], given: Mapping[str, Any]) -> list[ClaimResult]:
+    """Return the results of the study's claims, with the reason wherever a report's ranking disagrees."""
+    is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}
+    deciding = {
+        label: (each.measure if is_as_stated else "", each.rankings[each.measure])
+        for label, each in reports.items()
+        if cases[0].claims and each.measure
+    }
+    return [with_disagreements(each, deciding) for each in claim_results(cases)]
+
+
+def _with_streak_warnings(reports: dict[str, Report]) -> dict[str, Report]:
+    """Return the reports of all cases, with a warning if ``in_a_row`` is set and no case has a target."""
+    if any(each.comparison.target.level is not None for each in reports.values()):
+        return reports
+    warned = dict(reports)
+    for label, each in reports.items():
+        if (count := each.comparison.target.in_a_row) > 1:
+            warned[label] = replace(each, warnings=list(dict.fromkeys([*each.warnings, _no_streak(count)])))
+    return warned
+
+
+def _warnings_of_cases(cases: Sequence[Case], reports: Mapping[str, Report]) -> list[str]:
+    """Return a line for each warning, which names its cases unless it holds in all."""
     places = defaultdict(list)
     for label, each in reports.items():
         for line in each.warnings:
             places[line].append(label)
-    lines = [line if len(labels) == len(cases) else f"{'; '.join(labels)}: {line}" for line, labels in places.items()]
-    lines = [line for line in lines if line not in warnings]
-    for line in lines:
-        warn(line)
-    remarks = _trials(cases) + [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
-    of_study["claims"] = claims(reports)
-    return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
+    return [line if len(labels) == len(cases) else f"{'; '.join(labels)}: {line}" for line, labels in places.items()]
 
 
 def _limitations(cases: Sequence[Case]) -> list[str]:
