@@ -222,15 +222,47 @@ class SiteResults:
 def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | None:
     """Return the results by site, given the groups from the best to the worst; None if the runs have none."""
     metric = _DERIVED.sub("", comparison.target.metric)
-    complete = {
-        label: {key: run for key, run in by_seed(runs).items() if has_sites(run)}
-        for label, runs in prefer_finished(comparison.groups).items()
-    }
+    complete = {label: _with_sites(runs) for label, runs in prefer_finished(comparison.groups).items()}
     all_runs = [run for runs in complete.values() for run in runs.values()]
     is_client_test = have_client_test(all_runs, metric)
+    clients, held_out = _collect_sites(complete, metric, is_client_test)
+    if any(map(is_evaluated_at_sites, all_runs)):
+        _drop_absences(clients)
+    labels = [label for label in complete if any(label in site.scores for site in (*clients, *held_out))]
+    if not labels:
+        return None
+    kinds = {label: reference_of(comparison.groups[label][0]) for label in labels}
+    alone, pooled = ([label for label in labels if kinds[label] == kind] for kind in (ALONE, POOLED))
+    methods = [label for label in dict.fromkeys([*order, *labels]) if label in labels and kinds[label] is None]
+    groups = {label: comparison.groups[label] for label in (*alone, *methods, *pooled)}
+    results = SiteResults(
+        metric,
+        sign=1 if comparison.target.larger_is_better != comparison.target.metric.endswith("_std") else -1,
+        is_client_test=is_client_test,
+        groups=groups,
+        alone=None,
+        methods=methods,
+        clients=_by_name(clients),
+        held_out=_by_name(held_out),
+        class_names=_class_names(groups),
+        findings=data_findings(comparison.groups),
+        sites_per_unit=max(1.0, _mean(list(map(_sites_per_unit, all_runs)))),
+    )
+    # Of several ways to train alone, a site would take the best.
+    return replace(results, alone=max(alone, key=lambda label: results.sign * results.mean(label), default=None))
+
+
+def _with_sites(runs: Sequence[Run]) -> dict[str, Run]:
+    return {key: run for key, run in by_seed(runs).items() if has_sites(run)}
+
+
+def _collect_sites(
+    runs: Mapping[str, Mapping[str, Run]], metric: str, is_client_test: bool
+) -> tuple[list[Site], list[Site]]:
+    """Return the sites that have trained and those that are held out, given the runs by label, seed and fold."""
     trained: dict[str, Site] = {}
     others: dict[str, Site] = {}
-    for label, of_group in complete.items():
+    for label, of_group in runs.items():
         for key, run in of_group.items():
             _add_clients(trained, run.clients, label)
             place = label, seed_of(key), run
@@ -238,25 +270,19 @@ def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | 
                 _add_results(trained, own, metric, *place)
             if metric in (sites := run.sites):
                 _add_results(others, sites[(sites["client"] < 0) & (sites["test_samples"] > 0)], metric, *place)
-    if any(map(is_evaluated_at_sites, all_runs)):
-        for site in trained.values():  # an absent site has counted 0
-            site.samples = list(filter(None, site.samples)) or site.samples
-            site.sizes = {fold: [each for each in sizes if each[0]] or sizes for fold, sizes in site.sizes.items()}
-    held_out = [site for name, site in others.items() if name not in trained]
-    labels = [label for label in complete if any(label in site.scores for site in (*trained.values(), *held_out))]
-    if not labels:
-        return None
-    kinds = {label: reference_of(comparison.groups[label][0]) for label in labels}
-    alone, pooled = ([label for label in labels if kinds[label] == kind] for kind in (ALONE, POOLED))
-    methods = [label for label in dict.fromkeys([*order, *labels]) if label in labels and kinds[label] is None]
-    groups = {label: comparison.groups[label] for label in (*alone, *methods, *pooled)}
+    return list(trained.values()), [site for name, site in others.items() if name not in trained]
+
+
+def _drop_absences(sites: Sequence[Site]) -> None:
+    """Remove the sizes of 0 that a deployment has counted for an absent site, unless the site has no others."""
+    for site in sites:
+        site.samples = list(filter(None, site.samples)) or site.samples
+        site.sizes = {fold: [each for each in sizes if each[0]] or sizes for fold, sizes in site.sizes.items()}
+
+
+def _class_names(groups: Groups) -> list[str]:
     names = next((each for runs in groups.values() if (each := runs[0].summary.get("class_names"))), ())
-    sign = 1 if comparison.target.larger_is_better != comparison.target.metric.endswith("_std") else -1
-    fields = _by_name(list(trained.values())), _by_name(held_out), list(map(str, names if type(names) is list else ()))
-    about = data_findings(comparison.groups), max(1.0, _mean(list(map(_sites_per_unit, all_runs))))
-    results = SiteResults(metric, sign, is_client_test, groups, None, methods, *fields, *about)
-    # Of several ways to train alone, a site would take the best.
-    return replace(results, alone=max(alone, key=lambda label: sign * results.mean(label), default=None))
+    return list(map(str, names)) if type(names) is list else []
 
 
 def _sites_per_unit(run: Run) -> float:

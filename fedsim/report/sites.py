@@ -128,35 +128,16 @@ class SiteReport:
         return [sites[index] for index in np.argsort(scores, kind="stable")[:WORST]]  # NaN is last
 
     def _table(self, sites: Sequence[Site], labels: Sequence[str], gaining: Sequence[str], heading: str) -> TextTable:
-        results, text = self.results, self.results.text
-        has_groups = any(site.test_units != site.test_rows for site in sites)
-        has_constant = results.metric not in CHANCE and any(site.constants for site in sites)
-        numbers = self._numbers
-        # Each column ends with its mean over the sites.
+        results = self.results
+        # Each column begins with its head, and ends with its mean over the sites.
+        names = ["site", *(site.name for site in sites), "mean"]
         columns = [
-            ["site", *(site.name for site in sites), "mean"],
-            ["no.", *(str(numbers.get(site.name, "")) for site in sites), ""],
-            ["training rows", *(f"{np.mean(site.samples):.0f}" if site.samples else "" for site in sites), ""],
-            ["classes", *(_shares_text(class_shares(results, site)) for site in sites), ""],
-            [f"{results.part} rows", *(str(site.test_rows) for site in sites), ""],
+            *_describing_columns(results, sites, self._numbers),
+            *_value_columns(results, sites, labels),
+            *_gain_columns(results, sites, gaining),
+            *_epsilon_columns(sites, labels, with_label=len(gaining) != 1),
         ]
-        if has_groups:
-            columns.append(["test groups", *(str(site.test_units) for site in sites), ""])
-        if has_constant:
-            columns.append(["constant", *(text(site.constant) for site in sites), ""])
-        for label in labels:
-            values = [text(site.value(label)) for site in sites]
-            columns.append([label, *values, text(results.mean(label, results.left_out))])
-        for label in gaining:
-            gains = [*(results.gain(site, label) for site in sites), results.mean_gain(label)]
-            columns.append([_GAIN_OF + label, *map(self._gain_text, gains)])
-            sizes = map(results.could_show, gains)
-            title = f"{_COULD_SHOW} for {label}" if len(gaining) > 1 else _COULD_SHOW
-            columns.append([title, *sizes])
-        for label in labels:
-            epsilons = (f"{site.epsilons[label]:.4g}" if label in site.epsilons else "" for site in sites)
-            columns.append([f"epsilon of {label}" if len(gaining) != 1 else "epsilon", *epsilons, ""])
-        head, *rows = map(list, zip(*(each for at, each in enumerate(columns) if not at or any(each[1:])), strict=True))
+        head, *rows = map(list, zip(names, *(each for each in columns if any(each[1:])), strict=True))
         return TextTable(heading, head, rows if gaining and sites is results.clients else rows[:-1])
 
     @cached_property
@@ -233,10 +214,6 @@ class SiteReport:
             )
         return notes
 
-    def _gain_text(self, gain: Gain) -> str:
-        value, low, high = (self.results.text(each, "+") for each in gain[:3])
-        return value if low == NONE else f"{value} ({low} to {high})"
-
     def figure(self, *, ax: OwnAxes = None, **style: Unpack[StyleOptions]) -> Figure:
         """Return the results and the gains of each site; of many sites their distribution."""
         check_style(style, StyleOptions.__annotations__)
@@ -287,6 +264,54 @@ class SiteReport:
     def __repr__(self) -> str:
         self.print(stream := io.StringIO())
         return stream.getvalue().strip("\n")
+
+
+def _describing_columns(results: SiteResults, sites: Sequence[Site], numbers: Mapping[str, int]) -> list[list[str]]:
+    """Return the columns with each site's number in the figure, and with the size and the classes of its data."""
+    columns = [
+        ["no.", *(str(numbers.get(site.name, "")) for site in sites), ""],
+        ["training rows", *(f"{np.mean(site.samples):.0f}" if site.samples else "" for site in sites), ""],
+        ["classes", *(_shares_text(class_shares(results, site)) for site in sites), ""],
+        [f"{results.part} rows", *(str(site.test_rows) for site in sites), ""],
+    ]
+    if any(site.test_units != site.test_rows for site in sites):
+        columns.append(["test groups", *(str(site.test_units) for site in sites), ""])
+    return columns
+
+
+def _value_columns(results: SiteResults, sites: Sequence[Site], labels: Sequence[str]) -> list[list[str]]:
+    """Return the columns with the metric of a constant answer, and of each group."""
+    columns = []
+    if results.metric not in CHANCE and any(site.constants for site in sites):
+        columns.append(["constant", *(results.text(site.constant) for site in sites), ""])
+    for label in labels:
+        values = [*(site.value(label) for site in sites), results.mean(label, results.left_out)]
+        columns.append([label, *map(results.text, values)])
+    return columns
+
+
+def _gain_columns(results: SiteResults, sites: Sequence[Site], labels: Sequence[str]) -> list[list[str]]:
+    """Return two columns for each group: its gain over training alone, and the gain that the data could show."""
+    columns = []
+    for label in labels:
+        gains = [*(results.gain(site, label) for site in sites), results.mean_gain(label)]
+        columns.append([_GAIN_OF + label, *(_gain_text(results, gain) for gain in gains)])
+        title = f"{_COULD_SHOW} for {label}" if len(labels) > 1 else _COULD_SHOW
+        columns.append([title, *map(results.could_show, gains)])
+    return columns
+
+
+def _gain_text(results: SiteResults, gain: Gain) -> str:
+    value, low, high = (results.text(each, "+") for each in gain[:3])
+    return value if low == NONE else f"{value} ({low} to {high})"
+
+
+def _epsilon_columns(sites: Sequence[Site], labels: Sequence[str], with_label: bool) -> list[list[str]]:
+    columns = []
+    for label in labels:
+        epsilons = (f"{site.epsilons[label]:.4g}" if label in site.epsilons else "" for site in sites)
+        columns.append([f"epsilon of {label}" if with_label else "epsilon", *epsilons, ""])
+    return columns
 
 
 def _shares_text(shares: Mapping[str, float]) -> str:
