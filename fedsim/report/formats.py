@@ -98,24 +98,9 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
     Fields are empty for numbers that do not exist. With ``for_spreadsheets``, a text that would be read as a formula
     gets an apostrophe in front. If there are ``warnings``, each row has all of them in its last field.
     """
-    columns = ["group", "seeds", "metric", "final", "final_half_width", "best", "best_half_width", "best_selected_by"]
-    columns += ["target", "target_judged_on", "target_chosen_from_data", "reached"]
-    columns += ["time", "time_half_width", "rounds", "rounds_half_width", "bytes", "bytes_half_width"]
-    columns += [*(["final_worst_tenth"] if comparison.worst else []), "weighting"]
-    columns += ["total_rounds", "total_server_steps", "total_updates"]
-    if comparison.baselines:
-        parts = ("difference", "difference_half_width", "pairs")
-        columns += ["baseline", *(f"{name}_{part}" for name in Summary._fields for part in parts)]
-    if comparison.guarantees:
-        columns += ["epsilon", "delta", "neighbours", "epsilon_caveat"]
-    if comparison.diverged:
-        columns.append("diverged")
-    energy = ENERGY_FIELDS[: None if comparison.baselines else -1] if has_energy(comparison) else ()
-    backhaul = backhaul_of(comparison, next(iter(comparison.groups)), comparison.target)
-    columns += [column for name in (*energy, *backhaul) for column in (name, f"{name}_half_width")]
     work = {label: work_of(runs) for label, runs in comparison.groups.items()}
-    if any(each.n for means in work.values() for each in means.values()):
-        columns += WORK_FIELDS
+    energy = _energy_names(comparison)
+    columns = _csv_columns(comparison, energy, work)
     if warnings:
         columns.append("warnings")
     stream = io.StringIO()
@@ -126,23 +111,47 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
     ):
         for label, summary in summaries.items():
             row = _csv_row(comparison, label, target, summary)
-            for name, value in zip(energy, energy_of(comparison, label, target).values(), strict=False):
-                row |= _fields(name, value)
-            for name, value in backhaul_of(comparison, label, target).items():
-                row |= _fields(name, value)
+            row |= _energy_and_backhaul_fields(comparison, label, target, energy)
             row |= {name: _raw(value.mean) for name, value in work[label].items() if value.n}
             if label in comparison.baselines:
-                row["baseline"] = comparison.baselines[label]
-                for name, value in differences[label]._asdict().items():
-                    row[f"{name}_difference"] = _raw(value.mean)
-                    row[f"{name}_difference_half_width"] = _raw(value.half)
-                    row[f"{name}_pairs"] = value.n
+                row |= {"baseline": comparison.baselines[label], **_difference_fields(differences[label])}
             if warnings:
                 row["warnings"] = " | ".join(map(one_line, warnings))
             if for_spreadsheets:
                 row |= {name: _inert(row[name]) for name in TEXT_COLUMNS if row.get(name)}
             writer.writerow(row)
     return stream.getvalue()
+
+
+def _energy_names(comparison: Comparison) -> Sequence[str]:
+    """Return those of ``ENERGY_FIELDS`` that a report has. The last one needs a baseline."""
+    if not has_energy(comparison):
+        return ()
+    return ENERGY_FIELDS if comparison.baselines else ENERGY_FIELDS[:-1]
+
+
+def _csv_columns(
+    comparison: Comparison, energy: Sequence[str], work: Mapping[str, Mapping[str, Interval]]
+) -> list[str]:
+    """Return the columns that every report has, and those for which some group has a number."""
+    columns = ["group", "seeds", "metric", "final", "final_half_width", "best", "best_half_width", "best_selected_by"]
+    columns += ["target", "target_judged_on", "target_chosen_from_data", "reached"]
+    columns += ["time", "time_half_width", "rounds", "rounds_half_width", "bytes", "bytes_half_width"]
+    if comparison.worst:
+        columns.append("final_worst_tenth")
+    columns += ["weighting", "total_rounds", "total_server_steps", "total_updates"]
+    if comparison.baselines:
+        parts = ("difference", "difference_half_width", "pairs")
+        columns += ["baseline", *(f"{name}_{part}" for name in Summary._fields for part in parts)]
+    if comparison.guarantees:
+        columns += ["epsilon", "delta", "neighbours", "epsilon_caveat"]
+    if comparison.diverged:
+        columns.append("diverged")
+    backhaul = backhaul_of(comparison, next(iter(comparison.groups)), comparison.target)
+    columns += [column for name in (*energy, *backhaul) for column in (name, f"{name}_half_width")]
+    if any(each.n for means in work.values() for each in means.values()):
+        columns += WORK_FIELDS
+    return columns
 
 
 def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summary) -> dict[str, Any]:
@@ -175,6 +184,27 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
     if comparison.diverged:
         row["diverged"] = len(comparison.diverged.get(label, ()))
     return row
+
+
+def _energy_and_backhaul_fields(
+    comparison: Comparison, label: str, target: Target, energy: Sequence[str]
+) -> dict[str, str]:
+    of_energy = energy_of(comparison, label, target)
+    fields: dict[str, str] = {}
+    for name in energy:
+        fields |= _fields(name, of_energy[name])
+    for name, value in backhaul_of(comparison, label, target).items():
+        fields |= _fields(name, value)
+    return fields
+
+
+def _difference_fields(difference: Summary) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    for name, value in difference._asdict().items():
+        fields[f"{name}_difference"] = _raw(value.mean)
+        fields[f"{name}_difference_half_width"] = _raw(value.half)
+        fields[f"{name}_pairs"] = value.n
+    return fields
 
 
 def _fields(name: str, value: Interval) -> dict[str, str]:

@@ -44,36 +44,65 @@ def overview_table(
     ranking, target = ranked[measure], comparison.target
     labels = [*ranking.order, *(label for label in comparison.groups if label not in ranking.order)]
     columns = {"group": labels, _PLACE: [place_text(comparison, ranking, label) for label in labels]}
-    in_points = percent and measure not in COSTS
     if measure in COSTS:
-        unit = ranking.unit.removeprefix("virtual ").replace("bytes", "MB")
-        for each in comparison.targets:
-            of_target = ranking if each is target else cost_ranking(comparison, each, measure)
-            name = ranking.name.replace("target", level_text(each, percent)) + (f" [{unit}]" if unit else "")
-            columns[name] = [cost_text(of_target, label) for label in labels]
+        columns |= _cost_columns(comparison, ranking, measure, labels, percent)
     else:
-        name = f"{ranking.name} [%]" if percent else ranking.name
-        columns[name] = [_metric_text(ranking, label, target, percent) for label in labels]
-    others = {label: compared_with(comparison, ranking, label) for label in labels}
-    if names := set(others.values()) - {None}:
-        gain = "speed-up over" if measure in ("time", "rounds") else "saving over" if measure in COSTS else "ratio to"
-        other = str(names.pop()) if len(names) == 1 else "baseline"
-        name = f"{gain if ranking.relative else 'difference from'} {other}"
-        if len(other) > NARROW_LABEL:
-            other = "baseline" if comparison.baselines else "best"
-        heads = name, f"wins{VERSUS}{other}", f"p{VERSUS}{other}"
-        rows = [_pair_cells(ranking, label, others[label], measure in COSTS, in_points) for label in labels]
-        for column, cells in zip(heads, zip(*rows, strict=True), strict=True):
-            columns |= {column: list(cells)} if set(cells) - {"", NONE} else {}
+        columns |= _metric_column(ranking, target, labels, percent)
+    columns |= _pair_columns(comparison, ranking, measure, labels, percent)
     if measure in COSTS and "late" in ranked:
-        late = ranked["late"]
-        name = f"{late.name} [%]" if percent else late.name
-        columns[name] = [_metric_text(late, label, target, percent) for label in labels]
+        columns |= _metric_column(ranked["late"], target, labels, percent)
     if not any(columns[_PLACE]):
         del columns[_PLACE]
     heading = _heading(comparison, ranking, measure, "p" in map(column_key, columns))
     table = TextTable(heading, list(columns), [list(row) for row in zip(*columns.values(), strict=True)])
     return _with_caveats(table, comparison, diverged_too=False)
+
+
+def _cost_columns(
+    comparison: Comparison, ranking: Ranking, cost: str, labels: Sequence[str], percent: bool
+) -> dict[str, list[str]]:
+    """Return a column for each target, given the ranking for the first."""
+    columns = {}
+    unit = ranking.unit.removeprefix("virtual ").replace("bytes", "MB")
+    for target in comparison.targets:
+        of_target = ranking if target is comparison.target else cost_ranking(comparison, target, cost)
+        name = ranking.name.replace("target", level_text(target, percent))
+        if unit:
+            name += f" [{unit}]"
+        columns[name] = [cost_text(of_target, label) for label in labels]
+    return columns
+
+
+def _metric_column(ranking: Ranking, target: Target, labels: Sequence[str], percent: bool) -> dict[str, list[str]]:
+    name = f"{ranking.name} [%]" if percent else ranking.name
+    return {name: [_metric_text(ranking, label, target, percent) for label in labels]}
+
+
+def _pair_columns(
+    comparison: Comparison, ranking: Ranking, measure: str, labels: Sequence[str], percent: bool
+) -> dict[str, list[str]]:
+    """Return each group's gain over its baseline or the best group, its wins and the p-value, but no empty column."""
+    others = {label: compared_with(comparison, ranking, label) for label in labels}
+    names = set(others.values()) - {None}
+    if not names:
+        return {}
+    other = str(names.pop()) if len(names) == 1 else "baseline"
+    gain = f"{_gain_words(ranking, measure)} {other}"
+    if len(other) > NARROW_LABEL:
+        other = "baseline" if comparison.baselines else "best"
+    heads = gain, f"wins{VERSUS}{other}", f"p{VERSUS}{other}"
+    in_points = percent and measure not in COSTS
+    rows = [_pair_cells(ranking, label, others[label], measure in COSTS, in_points) for label in labels]
+    columns = zip(heads, zip(*rows, strict=True), strict=True)
+    return {head: list(cells) for head, cells in columns if set(cells) - {"", NONE}}
+
+
+def _gain_words(ranking: Ranking, measure: str) -> str:
+    if not ranking.relative:
+        return "difference from"
+    if measure in ("time", "rounds"):
+        return "speed-up over"
+    return "saving over" if measure in COSTS else "ratio to"
 
 
 def compared_with(comparison: Comparison, ranking: Ranking, label: str) -> str | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from fedsim.plots.names import shown_label
@@ -17,6 +17,7 @@ from fedsim.runs.grouping.cases import Case, label_in
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import without_references
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.guarantee import Guarantee
 from fedsim.runs.meanings import metric_title
 from fedsim.runs.own_rows import OWN_ROWS
 
@@ -118,8 +119,7 @@ def _single(outcome: Outcome) -> PaperTable:
     ranking = outcome.rankings[measure]
     labels = [*ranking.order, *(label for label in groups if label not in ranking.order)]
     columns, sentences = {"Method": [Cell(shown_label(label, groups[label])) for label in labels]}, []
-    versus = ""
-    compared = None
+    versus, compared = "", None
     if measure in COSTS:
         columns[_cost_name(measure)] = [_cost_cell(outcome, measure, label) for label in labels]
         sentences.append(_cost_sentence([outcome], measure))
@@ -129,12 +129,8 @@ def _single(outcome: Outcome) -> PaperTable:
             # One heading for both columns: with the name in each, the table would not fit the page.
             versus = f"vs. {rival}" if len(rival) <= NARROW_LABEL else "vs. baseline"
             compared = range(len(columns), len(columns) + 2)
-            gains = columns[name] = [Cell(NONE)] * len(labels)
-            wins = columns["Wins"] = [Cell(NONE)] * len(labels)
-            for row, label in enumerate(ranking.order):
-                pair = ranking.pair(label, baseline)
-                gains[row] = Cell("1" if label == baseline else pair_text(ranking, baseline, label))
-                wins[row] = Cell(f"{pair.wins}/{pair.seeds}" if pair.seeds and label != baseline else NONE)
+            columns[name] = [_gain_cell(ranking, label, baseline) for label in labels]
+            columns["Wins"] = [_wins_cell(ranking, label, baseline) for label in labels]
             sentences.append(
                 f"{name}: the ratio of {rival} to the method, with its 95 % "
                 "confidence interval. Wins: the number of seeds with which the method is ahead."
@@ -144,15 +140,8 @@ def _single(outcome: Outcome) -> PaperTable:
         columns[name] = [_metric_cell(outcome, "late", label) for label in labels]
         sentences.append(_metric_sentence([outcome]))
     if guarantees := outcome.comparison.guarantees:
-        texts = {}
-        for label, guarantee in guarantees.items():
-            texts[label] = number_text(guarantee.epsilon)
-            if guarantee.caveat:
-                texts[label] += "†"
-        columns["ε"] = [Cell(texts.get(label, NONE)) for label in labels]
-        deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees.values()}))
-        sentences.append(f"ε: the largest privacy loss of a run, for δ = {deltas}.")
-        sentences += [f"†: {each}." for each in sorted({each.caveat for each in guarantees.values() if each.caveat})]
+        columns["ε"] = [_epsilon_cell(guarantees.get(label)) for label in labels]
+        sentences += _privacy_sentences(guarantees.values())
     caption = " ".join([*sentences, _marks_sentence([outcome], measure)])
     rows = list(zip(*columns.values(), strict=True))
     return PaperTable("methods", caption, list(columns), {"": rows}, versus, compared)
@@ -163,23 +152,51 @@ def _by_cases(
 ) -> PaperTable:
     """Return a column for each scenario; or a column for each value, and a section for each scenario."""
     setting, methods = outcomes[0].case.setting, all_methods([each.case for each in outcomes])
+    if measure in COSTS:
+        methods = without_references(methods)
     at = {(each.case.scenario, each.case.value) if setting else ("", each.case.scenario): each for each in outcomes}
+    measured = {place: each for place, each in at.items() if measure in each.rankings}
     columns = list(dict.fromkeys(column for _, column in at))
     sections: dict[str, list[Sequence[Cell]]] = {}
-    goals = {each.goal for each in outcomes if measure in each.rankings}
     for section in dict.fromkeys(section for section, _ in at):
-        row = [each if (each := at.get((section, name))) and measure in each.rankings else None for name in columns]
-        rows = sections[section] = []
-        if measure in COSTS and len(goals) > 1:
-            levels = (f"{each.comparison.target.level:g}" if each else NONE for each in row)
-            rows.append([Cell("(target)"), *map(Cell, levels)])
-        if measure not in COSTS and len({each.metric_name for each in outcomes}) > 1:
-            rows.append([Cell("(metric)"), *(Cell(each.metric_name if each else NONE) for each in row)])
-        for label, runs in (without_references(methods) if measure in COSTS else methods).items():
+        row = [measured.get((section, name)) for name in columns]
+        rows = sections[section] = _goal_rows(outcomes, measure, row)
+        for label, runs in methods.items():
             cells = (cell(each, measure, label) if each else Cell(NONE) for each in row)
             rows.append([Cell(shown_label(label, runs)), *cells])
     name = WORDS[measure].word if measure in COSTS else "metric"
     return PaperTable(name, caption, ["Method", *columns], sections, setting)
+
+
+def _goal_rows(outcomes: Sequence[Outcome], measure: str, row: Sequence[Outcome | None]) -> list[Sequence[Cell]]:
+    """Return a row with the target or the metric of each column; no row if all ``outcomes`` have the same."""
+    if measure in COSTS:
+        if len({each.goal for each in outcomes if measure in each.rankings}) > 1:
+            levels = (f"{each.comparison.target.level:g}" if each else NONE for each in row)
+            return [[Cell("(target)"), *map(Cell, levels)]]
+    elif len({each.metric_name for each in outcomes}) > 1:
+        return [[Cell("(metric)"), *(Cell(each.metric_name if each else NONE) for each in row)]]
+    return []
+
+
+def _gain_cell(ranking: Ranking, label: str, baseline: str) -> Cell:
+    if label not in ranking.order:
+        return Cell(NONE)
+    return Cell("1" if label == baseline else pair_text(ranking, baseline, label))
+
+
+def _wins_cell(ranking: Ranking, label: str, baseline: str) -> Cell:
+    if label not in ranking.order or label == baseline:
+        return Cell(NONE)
+    pair = ranking.pair(label, baseline)
+    return Cell(f"{pair.wins}/{pair.seeds}" if pair.seeds else NONE)
+
+
+def _epsilon_cell(guarantee: Guarantee | None) -> Cell:
+    if guarantee is None:
+        return Cell(NONE)
+    text = number_text(guarantee.epsilon)
+    return Cell(f"{text}†" if guarantee.caveat else text)
 
 
 def _cost_cell(outcome: Outcome, cost: str, label: str) -> Cell:
@@ -273,6 +290,12 @@ def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
     if any(each.reached(label) < len(sample) for each in rankings for label, sample in each.samples.items()):
         text += f" {MISSES}."
     return text
+
+
+def _privacy_sentences(guarantees: Collection[Guarantee]) -> list[str]:
+    deltas = " or ".join(sorted({f"{each.delta:g}" for each in guarantees}))
+    caveats = sorted({each.caveat for each in guarantees if each.caveat})
+    return [f"ε: the largest privacy loss of a run, for δ = {deltas}.", *(f"†: {each}." for each in caveats)]
 
 
 def _marks_sentence(outcomes: Sequence[Outcome], measure: str) -> str:

@@ -30,6 +30,7 @@ from fedsim.report.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.groups import prefer_finished
 from fedsim.runs.grouping.paired import Sample, Value
+from fedsim.runs.grouping.ranking import Ranking
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -122,29 +123,14 @@ def results_table(
         check_choice("value", value, VALUES)
     if not (outcomes := [each for each in outcomes if each.comparison.target.metric != "round"]):
         raise ConfigError("table: the runs have no metric; run them with eval_every=1")
-    if any(each.metric_key == OWN for each in outcomes):
-        if value not in (None, "final"):
-            raise ConfigError(f"value={value}: sites that train alone are compared by their final models; leave it out")
-        value = "final"
-    value = value or "late"
+    value = _value_to_show(outcomes, value)
     by_title, setting, hidden = _columns(outcomes, columns)
-    known = [*by_title, *filter(None, [setting])]
-    if unknown := [name for name in headings if name not in known]:
-        raise ConfigError(f"headings={unknown[0]}: no such column, {suggest(unknown[0], known)}")
-    titles = [headings.get(title, title) for title in by_title]
-    if len(set(titles)) < len(titles):
-        raise ConfigError(f"headings={', '.join(titles)}: two columns have the same heading; give each its own")
+    titles = _titles(list(by_title), setting, headings)
     entries = [
         each for title, of in zip(titles, by_title.values(), strict=True) for each in _entries(title, *of, value)
     ]
     counts = sorted({each.seeds for each in entries if each.seeds})
-    cells = {}
-    for method, title, _, _, seeds, cell in entries:
-        if seeds and seeds < counts[-1]:
-            cell = cell._replace(text=f"{cell.text} ({seeds})")
-        cells[method, title] = cell
-    methods = dict.fromkeys(each.method for each in entries)
-    rows = [[Cell(method), *(cells.get((method, title), Cell(NONE)) for title in titles)] for method in methods]
+    rows = _rows(entries, titles, most_seeds=max(counts, default=0))
     caption = _caption(outcomes, value, counts)
     if any(each.cell.mark for each in entries):
         caption += f" {_BOLD} method."
@@ -154,6 +140,15 @@ def results_table(
     stated = setting.removesuffix(case.setting) + (case.setting_label or case.setting)
     table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, stated))
     return ResultsTable(entries, table, warnings, study_name(each.comparison.groups for each in outcomes))
+
+
+def _value_to_show(outcomes: Sequence[Outcome], value: str | None) -> str:
+    """Return one of ``VALUES``, given the user's choice."""
+    if not any(each.metric_key == OWN for each in outcomes):
+        return value or "late"
+    if value not in (None, "final"):
+        raise ConfigError(f"value={value}: sites that train alone are compared by their final models; leave it out")
+    return "final"
 
 
 def _columns(
@@ -178,29 +173,71 @@ def _columns(
     return dict(found), setting, ()
 
 
+def _titles(defaults: Sequence[str], setting: str, headings: Mapping[str, str]) -> list[str]:
+    """Return the title of each column, with the user's ``headings`` in place of the defaults."""
+    known = [*defaults, *filter(None, [setting])]
+    if unknown := [name for name in headings if name not in known]:
+        raise ConfigError(f"headings={unknown[0]}: no such column, {suggest(unknown[0], known)}")
+    titles = [headings.get(title, title) for title in defaults]
+    if len(set(titles)) < len(titles):
+        raise ConfigError(f"headings={', '.join(titles)}: two columns have the same heading; give each its own")
+    return titles
+
+
 def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) -> Iterator[_Entry]:
-    comparison, target = outcome.comparison, outcome.comparison.target
+    comparison = outcome.comparison
     ranking = outcome.rankings.get(OWN) or outcome.rankings.get("final" if value == "best" else value)
+    numbers = _numbers(outcome, ranking, list(rows.values()), value)
+    means = {label: float(np.mean(each)) for label, each in numbers.items() if each}
+    best = _best_labels(means, ranking, comparison.target.larger_is_better)
+    for row, label in rows.items():
+        mean, seeds = means.get(label, math.nan), len(numbers[label])
+        std = float(np.std(numbers[label], ddof=1)) if seeds > 1 else math.nan
+        cell = Cell(_cell_text(outcome, label, mean, std, seeds), "best" if label in best else "")
+        yield _Entry(shown_label(row, comparison.groups[label]), title, mean, std, seeds, cell)
+
+
+def _numbers(outcome: Outcome, ranking: Ranking | None, labels: Sequence[str], value: str) -> dict[str, list[float]]:
+    """Return the number of each seed by label, in the unit of the table."""
     samples: Mapping[str, Sample] = ranking.samples if ranking else {}
     if value == "best":
-        groups = {label: comparison.groups[label] for label in rows.values()}
+        groups, target = {label: outcome.comparison.groups[label] for label in labels}, outcome.comparison.target
         samples = _samples(groups, lambda run: Value(final_and_best(run, target).get("best", math.nan)))
     scale = 100 if outcome.in_per_cent else 1
-    numbers = {label: [scale * each.value for each in samples.get(label, {}).values()] for label in rows.values()}
-    means = {label: float(np.mean(each)) for label, each in numbers.items() if each}
+    return {label: [scale * each.value for each in samples.get(label, {}).values()] for label in labels}
+
+
+def _best_labels(means: Mapping[str, float], ranking: Ranking | None, larger_is_better: bool) -> list[str]:
+    """Return the groups with the best mean among those that compete; none unless there are several of these."""
     rivals = {label: mean for label, mean in means.items() if ranking and label not in ranking.outsiders}
-    best = (max if target.larger_is_better else min)(rivals.values()) if len(rivals) > 1 else math.nan
-    for row, label in rows.items():
-        mean, seeds, runs = means.get(label, math.nan), len(numbers[label]), comparison.groups[label]
-        std = float(np.std(numbers[label], ddof=1)) if seeds > 1 else math.nan
-        form = ".1f" if outcome.in_per_cent else ".3f" if 0.1 <= abs(mean) < 1e3 else ".3g"
-        text = rounded(mean, form) if seeds else NONE
-        if seeds > 1:
-            text += f" ± {std:{form}}"
-        if label in comparison.diverged:
-            text = f"{text} (diverged)" if seeds and outcome.in_per_cent else "diverged"
-        is_best = math.isclose(rivals.get(label, math.nan), best, rel_tol=1e-12)
-        yield _Entry(shown_label(row, runs), title, mean, std, seeds, Cell(text, "best" if is_best else ""))
+    if len(rivals) < 2:
+        return []
+    best = max(rivals.values()) if larger_is_better else min(rivals.values())
+    return [label for label, mean in rivals.items() if math.isclose(mean, best, rel_tol=1e-12)]
+
+
+def _cell_text(outcome: Outcome, label: str, mean: float, std: float, seeds: int) -> str:
+    if outcome.in_per_cent:
+        form = ".1f"
+    else:
+        form = ".3f" if 0.1 <= abs(mean) < 1e3 else ".3g"
+    text = rounded(mean, form) if seeds else NONE
+    if seeds > 1:
+        text += f" ± {std:{form}}"
+    if label in outcome.comparison.diverged:
+        return f"{text} (diverged)" if seeds and outcome.in_per_cent else "diverged"
+    return text
+
+
+def _rows(entries: Sequence[_Entry], titles: Sequence[str], most_seeds: int) -> list[list[Cell]]:
+    """Return a row for each method. A cell with fewer seeds than others has their number in parentheses."""
+    cells = {}
+    for method, title, _, _, seeds, cell in entries:
+        if 0 < seeds < most_seeds:
+            cell = cell._replace(text=f"{cell.text} ({seeds})")
+        cells[method, title] = cell
+    methods = dict.fromkeys(each.method for each in entries)
+    return [[Cell(method), *(cells.get((method, title), Cell(NONE)) for title in titles)] for method in methods]
 
 
 def _caption(outcomes: Sequence[Outcome], value: str, counts: Sequence[int]) -> str:
