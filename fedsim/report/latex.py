@@ -143,44 +143,71 @@ def _label(study: str, name: str) -> str:
 
 def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
     """Yield the pieces of a table, each as lines of code and its height in lines."""
+    widths = _column_widths(table)
+    for piece in _pieces(widths):
+        yield from _tabulars_of_piece(table, piece, [widths[index] for index in piece])
+
+
+def _column_widths(table: PaperTable) -> list[float]:
+    """Return the width of each column in em."""
     rows = [row for rows in table.sections.values() for row in rows]
     widths = []
     for index, name in enumerate(table.columns):
         cells = max(_ems(row[index].text) * (1.15 if row[index].mark == "best" else 1) for row in rows)
         words = max((each for each in map(_ems, name.split()) if each <= _LABEL), default=0.0)  # longer ones break
         widths.append(min(_LABEL, max(cells, words, min(_ems(name), _HEADING if index else _LABEL))))
+    return widths
+
+
+def _pieces(widths: Sequence[float]) -> list[list[int]]:
+    """Return the numbers of the columns in each piece. Every piece repeats the first column."""
     for count in range(1, len(widths)):  # as few pieces as fit, with about equally many columns
         size = math.ceil((len(widths) - 1) / count)
         pieces = [[0, *range(start, min(start + size, len(widths)))] for start in range(1, len(widths), size)]
         if all(sum(widths[index] + _GAP for index in piece) <= _NARROW_PAGE for piece in pieces):
             break
-    for piece in pieces:
-        own = [widths[index] for index in piece]
-        whole = max(sum(own) + _GAP * (len(own) - 1), 2 * _LABEL)
-        head, head_height = _paper_row([Cell(table.columns[index]) for index in piece], own, "b")
-        start = [rf"\begin{{tabular}}{{l{'r' * (len(piece) - 1)}}}", r"\toprule"]
-        spanner, height = _spanner(table, piece, own)
-        start += spanner
-        head_height += height
-        body: list[str] = []
-        used = head_height + 1
-        for title, of_section in table.sections.items():
-            name, title_height = _box(title, whole, r"\raggedright", "t") if title else ("", 0)
-            heading = [r"\midrule"]
-            if title:
-                heading.append(rf"\multicolumn{{{len(piece)}}}{{l}}{{\itshape {name}}} \\")
-            for number, row in enumerate(of_section):
-                code, height = _paper_row([row[index] for index in piece], own, "t")
-                needed = height
-                if number == 0:
-                    needed += title_height
-                if body and used + needed > _LINES:
-                    yield [*start, head, *body, r"\bottomrule", r"\end{tabular}"], used
-                    body, used = [], head_height + 1
-                if not number or not body:
-                    body, used = [*body, *heading], used + title_height + 1
-                body, used = [*body, code], used + height
-        yield [*start, head, *body, r"\bottomrule", r"\end{tabular}"], used
+    return pieces
+
+
+def _tabulars_of_piece(
+    table: PaperTable, piece: Sequence[int], widths: Sequence[float]
+) -> Iterator[tuple[list[str], int]]:
+    """Yield the columns of a piece with as many rows as fit on a page, and then with the next rows."""
+    head, head_height = _head(table, piece, widths)
+    end = [r"\bottomrule", r"\end{tabular}"]
+    body: list[str] = []
+    used = head_height + 1
+    for title, rows in table.sections.items():
+        heading, title_height = _section_heading(title, widths)
+        for number, row in enumerate(rows):
+            code, height = _paper_row([row[index] for index in piece], widths, "t")
+            needed = height
+            if number == 0:
+                needed += title_height
+            if body and used + needed > _LINES:
+                yield [*head, *body, *end], used
+                body, used = [], head_height + 1
+            if not number or not body:
+                body, used = [*body, *heading], used + title_height + 1
+            body, used = [*body, code], used + height
+    yield [*head, *body, *end], used
+
+
+def _head(table: PaperTable, piece: Sequence[int], widths: Sequence[float]) -> tuple[list[str], int]:
+    """Return the code of a piece up to the names of its columns, and its height in lines."""
+    names, height = _paper_row([Cell(table.columns[index]) for index in piece], widths, "b")
+    spanner, spanner_height = _spanner(table, piece, widths)
+    start = [rf"\begin{{tabular}}{{l{'r' * (len(piece) - 1)}}}", r"\toprule"]
+    return [*start, *spanner, names], height + spanner_height
+
+
+def _section_heading(title: str, widths: Sequence[float]) -> tuple[list[str], int]:
+    """Return the code of a rule and of a title across all columns, and the title's height in lines."""
+    if not title:
+        return [r"\midrule"], 0
+    whole = max(sum(widths) + _GAP * (len(widths) - 1), 2 * _LABEL)
+    name, height = _box(title, whole, r"\raggedright", "t")
+    return [r"\midrule", rf"\multicolumn{{{len(widths)}}}{{l}}{{\itshape {name}}} \\"], height
 
 
 def _spanner(table: PaperTable, piece: Sequence[int], widths: Sequence[float]) -> tuple[list[str], int]:

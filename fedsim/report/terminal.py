@@ -84,28 +84,46 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     console.width = min(console.width, OVERVIEW_WIDTH) if terminal else OVERVIEW_WIDTH
     for sentence in verdict:
         console.print(Text(printable(one_line(sentence)), style="bold"))
-    # The files have all columns. Here the less important ones make way, so that the table stays in one piece.
-    late = [name for name in table.columns[3:] if name.startswith("late ")]
-    costs = [name for name in reversed(table.columns) if re.match(r"\w+ to -?\d", name)]
-    wins, p = ([name for name in table.columns if column_key(name) == key] for key in ("wins", "p"))
-    steps = [(wins, ""), (late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (p, "")]
-    for name, interval in ((name, interval) for names, interval in steps for name in names):
-        if all_columns or name not in table.columns:
-            continue
-        (_, widths), *further = fitted(table, console.width + 2, 2)
-        breaks_labels = widths[0] < max(cell_len(row[0]) for row in table.rows) <= LONGEST_WORD
-        if not further and not (breaks_labels and (name in wins or "±" in interval)):
-            continue
-        if interval:  # the column loses only this
-            at = table.columns.index(name)
-            rows = [[*row[:at], re.sub(interval, "", row[at]), *row[at + 1 :]] for row in table.rows]
-            table = replace(table, rows=rows)
-        else:
-            kept = [each != name for each in table.columns]
-            rows = [list(compress(row, kept)) for row in table.rows]
-            table = replace(table, columns=list(compress(table.columns, kept)), rows=rows)
+    if not all_columns:
+        table = _narrowed(table, console.width + 2)
     notes = list(filter(None, [table.heading, *table.notes]))
     _print(console, [replace(table, heading="", notes=["", *notes] if notes else [])], None)
+
+
+def _narrowed(table: TextTable, width: int) -> TextTable:
+    """Return a table whose less important columns make way, so that it stays in one piece. Files have all columns."""
+    for name, interval in _dispensable(table.columns):
+        if name not in table.columns:
+            continue
+        (_, widths), *further = fitted(table, width, 2)
+        breaks_labels = widths[0] < max(cell_len(row[0]) for row in table.rows) <= LONGEST_WORD
+        if not further and not (breaks_labels and (column_key(name) == "wins" or "±" in interval)):
+            continue
+        if interval:
+            table = _without_interval(table, name, interval)
+        else:
+            table = _without_column(table, name)
+    return table
+
+
+def _dispensable(columns: Sequence[str]) -> list[tuple[str, str]]:
+    """Return columns, the least important first, each with the pattern of its interval if it loses only that."""
+    late = [name for name in columns[3:] if name.startswith("late ")]
+    costs = [name for name in reversed(columns) if re.match(r"\w+ to -?\d", name)]
+    wins, p = ([name for name in columns if column_key(name) == key] for key in ("wins", "p"))
+    steps = [(wins, ""), (late, r" ± \S+"), (late, ""), (costs, r" \(\S+ to \S+\)"), (p, "")]
+    return [(name, interval) for names, interval in steps for name in names]
+
+
+def _without_interval(table: TextTable, name: str, pattern: str) -> TextTable:
+    at = table.columns.index(name)
+    return replace(table, rows=[[*row[:at], re.sub(pattern, "", row[at]), *row[at + 1 :]] for row in table.rows])
+
+
+def _without_column(table: TextTable, name: str) -> TextTable:
+    kept = [each != name for each in table.columns]
+    rows = [list(compress(row, kept)) for row in table.rows]
+    return replace(table, columns=list(compress(table.columns, kept)), rows=rows)
 
 
 def _print(console: Console, tables: Sequence[TextTable], frame: box.Box | None) -> None:
@@ -137,29 +155,45 @@ def fitted(table: TextTable, width: int, gap: int) -> list[tuple[TextTable, list
         gap: number of characters that each column needs besides its text.
     """
     columns = list(zip(table.columns, *table.rows, strict=True))
+    least = _least_widths(columns)
+    result = []
+    for piece in _pieces(table.columns, least, width, gap):
+        widths = _widened([least[i] for i in piece], [columns[i] for i in piece], width - gap * len(piece))
+        rows = [[row[i] for i in piece] for row in table.rows]
+        result.append((replace(table, columns=[table.columns[i] for i in piece], rows=rows), widths))
+    return result
+
+
+def _least_widths(columns: Sequence[Sequence[str]]) -> list[int]:
+    """Return the width of each column with a line break after every word. A column begins with its name."""
     words = [[*(word[:LONGEST_WORD] for word in _words(name)), *cells] for name, *cells in columns]
     least = [max(cell_len(word) for text in column for word in _words(text)) for column in words]
-    least = [min(each, LONGEST_WORD) if index == 0 else min(each, 2 * LONGEST_WORD) for index, each in enumerate(least)]
-    repeated = [0, *(index for index, name in enumerate(table.columns) if name == "target")]
+    return [min(each, LONGEST_WORD) if index == 0 else min(each, 2 * LONGEST_WORD) for index, each in enumerate(least)]
+
+
+def _pieces(names: Sequence[str], least: Sequence[int], width: int, gap: int) -> list[list[int]]:
+    """Return the numbers of the columns in each piece, given their names and least widths."""
+    repeated = [0, *(index for index, name in enumerate(names) if name == "target")]
     pieces = [list(repeated)]
-    for index in range(len(columns)):
+    for index, name in enumerate(names):
         if index not in repeated:
             # The columns from the time to the target onwards stay together if they can.
-            coming = range(index, len(columns) if table.columns[index].startswith("time to target") else index + 1)
+            coming = range(index, len(names) if name.startswith("time to target") else index + 1)
             if pieces[-1] != repeated and sum(least[each] + gap for each in (*pieces[-1], *coming)) > width:
                 pieces.append(list(repeated))
             pieces[-1].append(index)
-    result = []
-    for piece in map(sorted, pieces):
-        widths = {index: least[index] for index in piece}
-        for first_row in (1, 0):  # the room that is left goes to the cells, and then to the names of the columns
-            for index in piece:
-                room = max(0, width - sum(widths.values()) - gap * len(piece))
-                wanted = max(map(cell_len, columns[index][first_row:]), default=0)
-                widths[index] += max(0, min(room, wanted - widths[index]))
-        rows = [[row[index] for index in piece] for row in table.rows]
-        result.append((replace(table, columns=[table.columns[i] for i in piece], rows=rows), list(widths.values())))
-    return result
+    return [sorted(piece) for piece in pieces]
+
+
+def _widened(least: Sequence[int], columns: Sequence[Sequence[str]], total: int) -> list[int]:
+    """Return widths after the room up to ``total`` has gone to the cells, and then to the names of the columns."""
+    widths = list(least)
+    for first_row in (1, 0):
+        for index, column in enumerate(columns):
+            room = max(0, total - sum(widths))
+            wanted = max(map(cell_len, column[first_row:]), default=0)
+            widths[index] += max(0, min(room, wanted - widths[index]))
+    return widths
 
 
 def _words(text: str) -> list[str]:
