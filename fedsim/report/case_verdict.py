@@ -11,6 +11,7 @@ from fedsim.report.overview import LAST_FIFTH, goal_text, reached_legend
 from fedsim.report.paper import TIED, Outcome, _capital, _cost_name, _seed_counts
 from fedsim.report.result import Report
 from fedsim.report.verdict import _count, _name, _names
+from fedsim.runs.grouping.ranking import Ranking
 
 __all__: list[str] = []
 
@@ -64,6 +65,13 @@ def cases_legend(outcomes: Sequence[Outcome], cost: str | None) -> list[Wordings
     """Return the legend of the table of methods by cases, for a cost or else for the metric."""
     outcomes = [each for each in outcomes if (cost or "late") in each.rankings]
     rankings = [each.rankings[cost or each.metric_key] for each in outcomes]
+    names = _measure_wordings(outcomes, cost)
+    kind = "one seed" if _seed_counts(outcomes) == [1] else _kind_of_mean(rankings, cost)
+    return [[f"{_capital(each)}: {kind}." for each in names], [_signs(rankings)], reached_legend(rankings)]
+
+
+def _measure_wordings(outcomes: Sequence[Outcome], cost: str | None) -> tuple[str, str]:
+    """Return what the table shows, in full and in short."""
     if cost in COSTS:
         goals = {goal_text(each.comparison.target, each.in_per_cent) for each in outcomes}
         short = f"{_cost_name(cost)} to the target"
@@ -72,12 +80,19 @@ def cases_legend(outcomes: Sequence[Outcome], cost: str | None) -> list[Wordings
         short = " or ".join(dict.fromkeys(each.with_unit(each.comparison.target.metric) for each in outcomes))
         periods = ("on each site's own test rows" if each.metric_key == OWN else LAST_FIFTH for each in outcomes)
         full = f"{short} {' or '.join(dict.fromkeys(periods))}"
+    return full, short
+
+
+def _kind_of_mean(rankings: Sequence[Ranking], cost: str | None) -> str:
     kinds = (
         "mean (95 % confidence interval)" if each.relative or cost else "mean ± 95 % confidence interval"
         for each in rankings
     )
-    kind = "one seed" if _seed_counts(outcomes) == [1] else " or ".join(dict.fromkeys(kinds))
-    kind = f"geometric {kind}" if kind.startswith("mean") and all(each.relative for each in rankings) else kind
+    kind = " or ".join(dict.fromkeys(kinds))
+    return f"geometric {kind}" if kind and all(each.relative for each in rankings) else kind
+
+
+def _signs(rankings: Sequence[Ranking]) -> str:
+    """Return the meaning of the marks that the table has."""
     marks = {each.mark(label) for each in rankings for label in each.order}
-    signs = [text for mark, text in (("best", "*: best."), ("tied", f"†: {TIED}.")) if mark in marks]
-    return [[f"{_capital(each)}: {kind}." for each in (full, short)], [" ".join(signs)], reached_legend(rankings)]
+    return " ".join(text for mark, text in (("best", "*: best."), ("tied", f"†: {TIED}.")) if mark in marks)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
@@ -130,34 +130,54 @@ def data_findings(groups: Groups) -> list[str]:
 
 def spacing_warnings(comparison: Comparison, measure: str | None) -> list[str]:
     """Return a line if more evaluations could change the order by the deciding ``measure``, or much of a ratio."""
-    metric = comparison.target.metric
-    if measure and (metric.startswith("nodes_") or metric == "consensus"):
-        labels = [label for label, runs in comparison.groups.items() if runs[0].setting("strategy.eval_peers") == "end"]
-        if labels:
-            return [
-                f"{named_groups(labels)}: only the last evaluation has {metric}, so the late mean is that one value, "
-                "and a target is reached at the end; set strategy.eval_peers=always"
-            ]
+    if measure and (lines := _peers_evaluated_once(comparison)):
+        return lines
     if measure not in COSTS:
         return []
-    groups = without_references(comparison.groups)
+    return _rare_evaluations(without_references(comparison.groups), comparison.target, measure)
+
+
+def _peers_evaluated_once(comparison: Comparison) -> list[str]:
+    metric = comparison.target.metric
+    if not (metric.startswith("nodes_") or metric == "consensus"):
+        return []
+    labels = [label for label, runs in comparison.groups.items() if runs[0].setting("strategy.eval_peers") == "end"]
+    if not labels:
+        return []
+    return [
+        f"{named_groups(labels)}: only the last evaluation has {metric}, so the late mean is that one value, "
+        "and a target is reached at the end; set strategy.eval_peers=always"
+    ]
+
+
+def _rare_evaluations(groups: Groups, target: Target, measure: str) -> list[str]:
+    """Return a line on the first cost that rare evaluations overstate: the deciding one, time, or traffic."""
     periods = {run.setting("eval_seconds") for runs in groups.values() for run in runs}
     is_shared = len(periods) == 1 and None not in periods  # then all groups are late by about the same time
     for cost, name in {COSTS[key].column: WORDS[key].word for key in (measure, "time", "bytes")}.items():
-        found = {label: _cost_and_excess(runs, comparison.target, cost) for label, runs in groups.items()}
-        means = {label: each for label, each in found.items() if each is not None}
-        for label, (mean, excess) in sorted(means.items(), key=lambda each: -each[1][1]):
-            others = [value for other, (value, _) in means.items() if other != label]
-            may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
-            if (may_swap and cost == COSTS[measure].column) or (others and not is_shared and excess > LARGE * mean):
-                remedy = "lower eval_seconds" if is_shared else "give all methods the same small eval_seconds"
-                if period := _advised_period(groups, comparison.target):
-                    remedy += f" (try {period:g})"
-                return [
-                    f"group {label}: evaluations are rare, so its {name} to {comparison.target.level:g} may be up to "
-                    f"{100 * excess / mean:.0f} % {'shorter' if cost == 'time' else 'less'} than shown; {remedy}"
-                ]
+        means = {label: each for label, runs in groups.items() if (each := _cost_and_excess(runs, target, cost))}
+        label = _most_overstated(means, decides=cost == COSTS[measure].column, is_shared=is_shared)
+        if label is None:
+            continue
+        mean, excess = means[label]
+        remedy = "lower eval_seconds" if is_shared else "give all methods the same small eval_seconds"
+        if period := _advised_period(groups, target):
+            remedy += f" (try {period:g})"
+        return [
+            f"group {label}: evaluations are rare, so its {name} to {target.level:g} may be up to "
+            f"{100 * excess / mean:.0f} % {'shorter' if cost == 'time' else 'less'} than shown; {remedy}"
+        ]
     return []
+
+
+def _most_overstated(means: Mapping[str, tuple[float, float]], decides: bool, is_shared: bool) -> str | None:
+    """Return the group with the largest excess that matters, given each group's :func:`_cost_and_excess`."""
+    for label, (mean, excess) in sorted(means.items(), key=lambda each: -each[1][1]):
+        others = [value for other, (value, _) in means.items() if other != label]
+        may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
+        if (may_swap and decides) or (others and not is_shared and excess > LARGE * mean):
+            return label
+    return None
 
 
 def _advised_period(groups: Groups, target: Target) -> float:

@@ -16,7 +16,7 @@ from fedsim.report.targets import Target, choose_target, cost_to_target
 from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim
 from fedsim.runs.grouping.folds import seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
-from fedsim.runs.grouping.paired import Value
+from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.planned import Finding, Judgement, claim_outcome, judge
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.own_rows import own_means
@@ -111,6 +111,24 @@ def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -
     """Compare the first of two groups with the second."""
     (method, rival), is_cost = groups, by in CLAIM_COSTS
     values, by = _values(groups, by, target) if target else ({label: {} for label in groups}, by)
+    samples, flaws = _samples_and_flaws(groups, values)
+    metric = "" if is_cost or target is None else target.metric
+    judgement = judge(
+        *samples,
+        relative=is_cost or spans_decades(metric),
+        larger_is_better=target is not None and not is_cost and target.larger_is_better,
+        comparisons=comparisons,
+        flawed=(method in flaws, rival in flaws),
+    )
+    most = largest_difference(metric, (each.value for sample in samples for each in sample.values()))
+    remarks = [f"The {line}" for line in concurrency_warnings(groups)] if all(groups.values()) else []
+    return PlannedComparison("", rival, by, target, _clipped(judgement, most), flaws, most == 1, remarks)
+
+
+def _samples_and_flaws(
+    groups: Groups, values: Mapping[str, Mapping[str, Value]]
+) -> tuple[list[Sample], dict[str, str]]:
+    """Return each group's numbers by seed, and by label the reason why a group cannot win."""
     expected = {key for runs in groups.values() for key in by_seed(runs)}
     samples, flaws = [], {}
     for label, own in values.items():
@@ -121,19 +139,13 @@ def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -
             flaws[label] = "has diverged"
         elif lacking or not own:
             flaws[label] = f"lacks the result of {len(expected) - len(own) if own else 'all'} of its runs"
-    metric = "" if is_cost or target is None else target.metric
-    judgement = judge(
-        *samples,
-        relative=is_cost or spans_decades(metric),
-        larger_is_better=target is not None and not is_cost and target.larger_is_better,
-        comparisons=comparisons,
-        flawed=(method in flaws, rival in flaws),
-    )
-    most = largest_difference(metric, (each.value for sample in samples for each in sample.values()))
+    return samples, flaws
+
+
+def _clipped(judgement: Judgement, most: float) -> Judgement:
+    """Return a judgement whose interval ends at the largest possible difference."""
     low, high = (min(max(end, -most), most) if math.isfinite(end) else end for end in judgement.effect[1:3])
-    judgement = judgement._replace(effect=judgement.effect._replace(low=low, high=high))
-    remarks = [f"The {line}" for line in concurrency_warnings(groups)] if all(groups.values()) else []
-    return PlannedComparison("", rival, by, target, judgement, flaws, most == 1, remarks)
+    return judgement._replace(effect=judgement.effect._replace(low=low, high=high))
 
 
 def _values(groups: Groups, by: str, target: Target) -> tuple[dict[str, dict[str, Value]], str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import FedsimError
@@ -26,34 +26,55 @@ def unequal_conditions(groups: Groups) -> list[str]:
     """
     groups = without_references(groups)
     firsts = [runs[0] for runs in groups.values()]  # the runs of a group have the same settings
-    lines = []
-    problems = sorted({str(run.setting("problem._target_")).rpartition(".")[2] for run in firsts} - {"None"})
+    return [
+        *_unequal_problems(firsts),
+        *_unequal_weighting(groups, firsts),
+        *_unequal_edges(firsts),
+        *_unequal_batches(groups, firsts),
+        *next(filter(None, map(_unequal_work, _columns(groups, firsts))), []),
+    ]
+
+
+def _unequal_problems(runs: Sequence[Run]) -> Iterator[str]:
+    problems = sorted({str(run.setting("problem._target_")).rpartition(".")[2] for run in runs} - {"None"})
     if len(problems) > 1:
-        lines.append(f"groups learn different problems ({', '.join(problems)}), so their metrics cannot be compared")
+        yield f"groups learn different problems ({', '.join(problems)}), so their metrics cannot be compared"
+
+
+def _unequal_weighting(groups: Groups, firsts: Sequence[Run]) -> Iterator[str]:
     weightings = {str(run.setting("strategy.weighting")) for run in firsts} - {"None"}
     if len(weightings) > 1 and not _is_swept(groups, "strategy.weighting") and not all(map(_has_equal_clients, firsts)):
-        lines.append(
+        yield (
             "some methods weight clients by their data, others equally; for a fair comparison, add "
             "strategy.weighting=uniform"
         )
+
+
+def _unequal_edges(runs: Sequence[Run]) -> Iterator[str]:
     unasked = {
         BACKHAUL in run.totals
-        for run in firsts
+        for run in runs
         if run.setting("edges.by") in ("random", "label") and not run.setting("edges.count")
     }
     if len(unasked) > 1:
-        lines.append("only the methods that need edge servers have any; set edges.count, so that all use the backhaul")
+        yield "only the methods that need edge servers have any; set edges.count, so that all use the backhaul"
+
+
+def _unequal_batches(groups: Groups, firsts: Sequence[Run]) -> Iterator[str]:
     rules = [run.setting("local") or {} for run in firsts]
     sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
     if len(sizes) > 1 and not _is_swept(groups, "local.batch_size"):
-        lines.append(f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size")
-    # Methods are compared within the columns of a table.
+        yield f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size"
+
+
+def _columns(groups: Groups, firsts: Sequence[Run]) -> list[Groups]:
+    """Return the groups in each column of a table. Methods are compared only within a column."""
     keys = ["data._target_", *(key for key in ("local.steps", "local.epochs") if _is_swept(groups, key))]
     keys = keys if len(set(map(strategy_name, firsts))) > 1 else keys[:1]  # one method is ranked by these settings
     columns: dict[str, dict[str, Sequence[Run]]] = defaultdict(dict)
     for label, runs in groups.items():
         columns[str([runs[0].setting(key) for key in keys])][label] = runs
-    return lines + next(filter(None, map(_unequal_work, columns.values())), [])
+    return list(columns.values())
 
 
 def _unequal_work(groups: Groups) -> list[str]:

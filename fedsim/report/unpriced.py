@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from fedsim.runs import Run
 from fedsim.runs.grouping.compared_settings import comparable_settings
+from fedsim.runs.grouping.run_values import ComparedSettings
 from fedsim.runs.provenance.python_models import WEIGHTS
 from fedsim.runs.reference import is_reference
 
@@ -22,17 +23,10 @@ def unpriced_work(groups: Sequence[Sequence[Run]]) -> list[str]:
         return []
     seen: dict[tuple[str, str], set[str]] = defaultdict(set)
     for run, settings in zip(timed, comparable_settings(timed, [run for runs in groups for run in runs]), strict=True):
-        keys = sorted(settings.values)
         # Groups with other compute settings may have got them to make up for the difference.
-        of_clients = [key for key in keys if key.startswith("compute.") and not key.startswith("compute.server_")]
-        compute = repr([(key, settings.as_json(key)) for key in of_clients])
-        model = [key for key in keys if key.startswith("model.") and key != WEIGHTS and "dropout" not in key]
-        unused = run.manifest.get("unused")
-        unused = unused if isinstance(unused, list) else []
-        if model and "model" not in unused:
-            seen["model", compute].add(repr([(key, settings.as_json(key)) for key in model]))
-        batches = [key for key in _BATCH_KEYS if key in keys and key not in unused and key.split(".")[0] not in unused]
-        seen["batch size", compute].update(map(settings.as_json, batches[-1:]))
+        compute = _compute_of_clients(settings)
+        for kind, value in _work_of_step(run, settings).items():
+            seen[kind, compute].add(value)
     unlike = " or ".join(sorted({kind for (kind, _), values in seen.items() if len(values) > 1}))
     line = f"a step takes the same time with every {unlike}, so times favour the larger one; set compute=devices"
     return [line] if unlike else []
@@ -40,3 +34,26 @@ def unpriced_work(groups: Sequence[Sequence[Run]]) -> list[str]:
 
 def _has_fixed_steps(run: Run) -> bool:
     return run.clock == "virtual" and "flops" not in run.manifest and not is_reference(run)
+
+
+def _compute_of_clients(settings: ComparedSettings) -> str:
+    keys = [key for key in settings.values if key.startswith("compute.") and not key.startswith("compute.server_")]
+    return _as_text(settings, keys)
+
+
+def _work_of_step(run: Run, settings: ComparedSettings) -> dict[str, str]:
+    """Return the model and the batch size as texts, if the run has used them."""
+    unused, keys, work = run.manifest.get("unused"), settings.values, {}
+    if not isinstance(unused, list):
+        unused = []
+    model = [key for key in keys if key.startswith("model.") and key != WEIGHTS and "dropout" not in key]
+    if model and "model" not in unused:
+        work["model"] = _as_text(settings, model)
+    batches = [key for key in _BATCH_KEYS if key in keys and key not in unused and key.split(".")[0] not in unused]
+    if batches:
+        work["batch size"] = settings.as_json(batches[-1])
+    return work
+
+
+def _as_text(settings: ComparedSettings, keys: Sequence[str]) -> str:
+    return repr([(key, settings.as_json(key)) for key in sorted(keys)])

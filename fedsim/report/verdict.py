@@ -11,7 +11,7 @@ from fedsim.report.comparison import Comparison
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH, estimate_text, estimate_texts, goal_text
 from fedsim.report.tables import rounded
-from fedsim.runs.grouping.paired import MOST_SEEDS
+from fedsim.runs.grouping.paired import MOST_SEEDS, Pair
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import metric_title
 from fedsim.runs.reference import is_reference
@@ -107,40 +107,51 @@ class _Sentences:
         """Return the lead of the best group over the best one that is not tied with it, or else over the second."""
         if not self.others:
             return ["There is nothing to compare it with"]
-        ranking, best = self.ranking, _name(self.best)
         other = next((label for label in self.others if label not in self.tied), self.others[0])
-        pair, name = ranking.pair(self.best, other), _name(other)
-        details = [f"{best} wins {pair.wins} of {_count(pair.seeds)}" if pair.seeds else "the seeds are not paired"]
-        if draws := pair.seeds - pair.wins - pair.losses:  # frequent on a grid of evaluations
-            details[0] += f", with {_count(draws, 'draw')}"
+        name = _name(other)
         if other not in self.tied and len(self.others) > len(self.tied) + 1:
             name = f"The next, {name},"
-        if not ranking.reached(other) or math.isnan(pair.estimate.value):
-            reached = f"{ranking.reached(self.best)} of {_count(len(ranking.samples[self.best]))}"
-            how = "never reaches" if not ranking.reached(other) else "also misses"
-            return [f"{name} {how} the target, which {best} reaches with {reached}"]
-        pair = pair if ranking.larger_is_better else ranking.pair(other, self.best)  # so that a lead is positive
-        value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, pair.estimate, self.in_points))
-        if pair.estimate.bound:
+        if not self.ranking.reached(other) or math.isnan(self.ranking.pair(self.best, other).estimate.value):
+            return [f"{name} {self._misses(other)}"]
+        return [f"{name} {wording}" for wording in self._is_behind(other)]
+
+    def _misses(self, other: str) -> str:
+        ranking = self.ranking
+        reached = f"{ranking.reached(self.best)} of {_count(len(ranking.samples[self.best]))}"
+        how = "never reaches" if not ranking.reached(other) else "also misses"
+        return f"{how} the target, which {_name(self.best)} reaches with {reached}"
+
+    def _is_behind(self, other: str) -> list[str]:
+        """Return by how much a group is behind the best one, in full and in short, without its name."""
+        ranking = self.ranking
+        pair = ranking.pair(self.best, other)
+        details = [_wins(self.best, pair)]
+        if not ranking.larger_is_better:  # so that a lead is positive
+            pair = ranking.pair(other, self.best)
+        estimate = pair.estimate
+        value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, estimate, self.in_points))
+        claim, rest = self._gap(_QUALIFIERS[estimate.bound] + value)
+        doubt = uncorrected = interval = ""
+        if other in self.undecided and ranking.is_tested:
+            doubt = ", which is not significant"
+            if not estimate.bound and estimate.low > ranking.relative:
+                doubt += " after the correction for all pairs"
+                uncorrected = ", not corrected for all pairs"
+        if estimate.bound:
             details.insert(0, "a run that misses the target counts with its whole budget")
-        elif not math.isnan(pair.estimate.low):
+        elif not math.isnan(estimate.low):
             details.insert(0, f"95 % confidence interval {low} to {high}")
-        value = _QUALIFIERS[pair.estimate.bound] + value
-        if not ranking.relative:
-            claim, rest = f"is {value}{' points' if self.in_points else self._unit()} behind", f" {best}"
-        elif self.measure in COSTS:
-            claim, rest = f"needs {value} times {WORDS[self.measure].multiple}", f" as {best}"
-        else:
-            claim, rest = f"is behind {best} by a factor of {value}", ""
-        doubt = ", which is not significant" if other in self.undecided and ranking.is_tested else ""
-        uncorrected = ""
-        if doubt and not pair.estimate.bound and pair.estimate.low > ranking.relative:
-            doubt += " after the correction for all pairs"
-            uncorrected = ", not corrected for all pairs"
-        interval = ""
-        if len(details) > 1 and not pair.estimate.bound:
             interval = f" ({details[0]}{uncorrected})"
-        return [f"{name} {claim}{rest}{doubt} ({'; '.join(details)})", f"{name} {claim}{interval}"]
+        return [f"{claim}{rest}{doubt} ({'; '.join(details)})", f"{claim}{interval}"]
+
+    def _gap(self, value: str) -> tuple[str, str]:
+        """Return a difference or a ratio in words, and the end of these words that a short wording leaves out."""
+        best = _name(self.best)
+        if not self.ranking.relative:
+            return f"is {value}{' points' if self.in_points else self._unit()} behind", f" {best}"
+        if self.measure in COSTS:
+            return f"needs {value} times {WORDS[self.measure].multiple}", f" as {best}"
+        return f"is behind {best} by a factor of {value}", ""
 
     def outlook(self) -> str:
         """Return what would decide a tie, or the lead over the baseline if there is no tie."""
@@ -185,6 +196,14 @@ class _Sentences:
     def _seeds(self) -> str:
         fewest, *_, most = sorted([len(self.ranking.samples[label]) for label in self.ranking.order] * 2)
         return _count(most) if fewest == most else f"{fewest} to {_count(most)}"
+
+
+def _wins(label: str, pair: Pair) -> str:
+    """Return with how many seeds the first group of a pair is better."""
+    text = f"{_name(label)} wins {pair.wins} of {_count(pair.seeds)}" if pair.seeds else "the seeds are not paired"
+    if draws := pair.seeds - pair.wins - pair.losses:  # frequent on a grid of evaluations
+        text += f", with {_count(draws, 'draw')}"
+    return text
 
 
 def _remarks(comparison: Comparison, ranking: Ranking, failed: Sequence[str], names: Namer) -> list[str]:
