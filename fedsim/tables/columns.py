@@ -26,7 +26,7 @@ from fedsim.runs.grouping.compared_settings import comparable_settings
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.labels import is_within, strategy_name
-from fedsim.runs.grouping.run_values import DATA_HASH
+from fedsim.runs.grouping.run_values import DATA_HASH, ComparedSettings
 from fedsim.runs.loading import run_statuses
 from fedsim.runs.parts import PARTS
 from fedsim.runs.provenance.loaded_data import loaded_sha256
@@ -85,16 +85,8 @@ def _settings(runs: Sequence[Run], kept: Collection[str]) -> Columns:
     """Return the settings that have several values among the runs that use them."""
     found: dict[str, dict[int, Any]] = defaultdict(dict)
     for at, (run, own) in enumerate(zip(runs, comparable_settings(runs), strict=True)):
-        unused = run.manifest.get("unused")
-        unused = set(map(str, unused)) if isinstance(unused, list) else set()
-        for key, value in own.values.items():
-            part, _, name = key.partition(".")
-            if part in PARTS and name == "_target_":
-                found[part][at] = setting(run, part)
-            elif key == DATA_HASH:
-                found[key][at], found["data.path"][at] = loaded_sha256(run.manifest) or value, setting(run, "data.path")
-            elif key != "strategy.name" and not (part in unused or key in unused):
-                found[key][at] = setting(run, key) if key.endswith(".path") else own.texts.get(key, value)
+        for key, value in _used_settings(run, own).items():
+            found[key][at] = value
     names = {key: PREFIX + key if key in _RESULTS else key for key in found}
     varying = [key for key, values in found.items() if names[key] in kept or len(set(map(text, values.values()))) > 1]
     if any(is_within(key, ("data", "problem")) for key in varying):  # they say more than the hash
@@ -102,6 +94,22 @@ def _settings(runs: Sequence[Run], kept: Collection[str]) -> Columns:
     parts = [key.partition(".")[0] for key in varying]
     varying.sort(key=lambda key: (parts.index(key.partition(".")[0]), "." in key))  # a choice, then its settings
     return {names[key]: [found[key].get(at) for at in range(len(runs))] for key in varying}
+
+
+def _used_settings(run: Run, settings: ComparedSettings) -> dict[str, Any]:
+    """Return the settings that a run has used, as a table shows them: a choice by its name, and a file by its path."""
+    unused = run.manifest.get("unused")
+    unused = set(map(str, unused)) if isinstance(unused, list) else set()
+    used: dict[str, Any] = {}
+    for key, value in settings.values.items():
+        part, _, name = key.partition(".")
+        if part in PARTS and name == "_target_":
+            used[part] = setting(run, part)
+        elif key == DATA_HASH:
+            used[key], used["data.path"] = loaded_sha256(run.manifest) or value, setting(run, "data.path")
+        elif key != "strategy.name" and not (part in unused or key in unused):
+            used[key] = setting(run, key) if key.endswith(".path") else settings.texts.get(key, value)
+    return used
 
 
 def results(run: Run) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import get_args
 
 import numpy as np
@@ -26,23 +26,11 @@ def curves(
 ) -> Iterator[tuple[Run, pd.DataFrame]]:
     """Yield each run with its curves; see :meth:`fedsim.RunList.curves`."""
     check_choice("x", x, get_args(XAxis))
-    shared = {label: _metrics(runs) for label, runs in groups.items()}
-    known = list(dict.fromkeys(name for names in shared.values() for name in names))
-    if not known:
-        raise ConfigError("metric: the runs have no metrics (eval_every=0, or the problem trains nothing)")
-    if metric is not None:
-        check_choice("metric", metric, known)
-        shared = {label: [metric] for label, names in shared.items() if metric in names}
-    grids, lines = {}, without_references(groups)
-    for label, names in shared.items():
-        if names and (not is_reference(groups[label][0]) or (label in lines and x == "round")):
-            positions = [evaluations(run, x, main_metric(names) or names[0])[0] for run in groups[label]]
-            grids[label] = _grid(positions, MAXIMUM_POINTS if points is None else points)
+    shared = _metrics_by_group(groups, metric)
+    grids = _grids(groups, shared, x, MAXIMUM_POINTS if points is None else points)
     everywhere = np.unique(np.concatenate([*grids.values(), []]))
     ends = everywhere[[0, -1]] if everywhere.size and not isinstance(points, Iterable) else everywhere
     for label, names in shared.items():
-        if not names:
-            continue
         runs, grid = groups[label], grids.get(label, ends)
         values = {
             name: _values(runs, x, name, grid) if label in grids else _final_values(groups, label, name)
@@ -52,10 +40,34 @@ def curves(
             yield run, pd.DataFrame({x: grid, **{name: each[at] for name, each in values.items()}})
 
 
+def _metrics_by_group(groups: Groups, metric: str | None) -> dict[str, list[str]]:
+    """Return all metrics of each group, or only ``metric``. Groups without any are left out."""
+    shared = {label: names for label, runs in groups.items() if (names := _metrics(runs))}
+    known = list(dict.fromkeys(name for names in shared.values() for name in names))
+    if not known:
+        raise ConfigError("metric: the runs have no metrics (eval_every=0, or the problem trains nothing)")
+    if metric is None:
+        return shared
+    check_choice("metric", metric, known)
+    return {label: [metric] for label, names in shared.items() if metric in names}
+
+
 def _metrics(runs: Sequence[Run]) -> list[str]:
     """Return the metrics that all runs have."""
     names = [str(name) for name in runs[0].history.columns if name not in METRIC_COLUMNS]
     return [name for name in names if all(run.has_metric(name) for run in runs)]
+
+
+def _grids(
+    groups: Groups, metrics: Mapping[str, Sequence[str]], x: str, points: int | Sequence[float]
+) -> dict[str, Floats]:
+    """Return the positions of each group that has a curve. A reference has one only against rounds, and alone."""
+    grids, lines = {}, without_references(groups)
+    for label, names in metrics.items():
+        if not is_reference(groups[label][0]) or (label in lines and x == "round"):
+            positions = [evaluations(run, x, main_metric(names) or names[0])[0] for run in groups[label]]
+            grids[label] = _grid(positions, points)
+    return grids
 
 
 def _grid(positions: Sequence[Floats], points: int | Sequence[float]) -> Floats:
