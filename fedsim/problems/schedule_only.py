@@ -39,7 +39,7 @@ class ScheduleOnly(Problem):
     @override
     def unused_settings(self) -> dict[str, str]:
         local = ("lr", "momentum", "weight_decay", "clip", "prox", "keep_optimizer", "keep_model")
-        keys = (*(f"local.{each}" for each in local), "optimizer", "schedule", "aggregator")
+        keys = (*(f"local.{each}" for each in local), "optimizer", "schedule", "schedule.warmup", "aggregator")
         return dict.fromkeys(keys, "because this problem trains nothing")
 
     @override

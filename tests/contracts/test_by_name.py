@@ -16,6 +16,7 @@ from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.own_defaults import own_default_overrides
 from fedsim.configuration.resolving import resolved
+from fedsim.optimizers import Schedule
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.dadao import DADAO
@@ -97,6 +98,7 @@ def test_a_command_is_composed_as_if_it_had_the_strategys_settings() -> None:
         (FedAMD, None, 100, 0.01),
         (lambda: FedAMD(LocalSGD()), None, 100, 0.01),
         (lambda: FedAMD(LocalSGD(lr=0.1)), None, 100, 0.1),
+        (lambda: FedAMD(LocalSGD(schedule=Schedule(warmup=3))), None, 100, 0.1),
         (lambda: FedAMD(period=2), None, 100, 0.1),
         (AsyncFedAvg, None, 100, 0.0003),
         (lambda: AsyncFedAvg(server=fedsim.Adam()), None, 100, 0.1),

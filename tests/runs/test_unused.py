@@ -16,7 +16,7 @@ from fedsim.core.errors import warn_once
 from fedsim.devices import Faults
 from fedsim.devices.availability import Charging
 from fedsim.devices.compute import LognormalCompute
-from fedsim.optimizers import AdamW, ExponentialDecay
+from fedsim.optimizers import AdamW, ExponentialDecay, Schedule
 from fedsim.simulation.selection import ClientCurriculum, Fastest
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.dpsgd import DPSGD
@@ -69,6 +69,13 @@ def test_python_warns_where_the_command_line_refuses(words, caplog):
     assert simulate(strategy(), **more).summary["round"] == 1
     without_value = partial(re.sub, r"=[^:]*:", ":", count=1)
     assert list(map(without_value, unused(caplog))) == [without_value(str(refusal.value))]
+
+
+def test_a_warmup_has_no_effect_without_training(caplog):
+    with pytest.raises(fedsim.ConfigError, match=r"schedule\.warmup=3: has no effect"):
+        Assembly(*compose_run(["problem=none", "schedule.warmup=3"], TESTS))
+    simulate(FedAvg(LocalSGD(schedule=Schedule(warmup=3))), **NOTHING)
+    assert unused(caplog) == ["schedule.warmup=3: has no effect because this problem trains nothing; leave it out"]
 
 
 @pytest.mark.repeats

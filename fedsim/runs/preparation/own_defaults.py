@@ -11,7 +11,7 @@ import yaml
 
 from fedsim.aggregation import PlainStep
 from fedsim.client import LocalSGD
-from fedsim.optimizers import Schedule
+from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem
 from fedsim.strategy import Strategy
 
@@ -49,7 +49,8 @@ def choice_class(group: str, name: str) -> Any:
 
 def _given_settings(strategy: Strategy) -> dict[str, Any]:
     """Return the settings of a strategy that differ from the defaults, by their keys on the command line."""
-    rule, given = strategy.jobs["train"], {}
+    rule = strategy.jobs["train"]
+    given: dict[str, Any] = {}
     for name, parameter in inspect.signature(type(strategy)).parameters.items():
         value = getattr(strategy, name, getattr(rule, name, parameter.default))
         if isinstance(value, (int, float, str, list)) and value != parameter.default:
@@ -60,5 +61,8 @@ def _given_settings(strategy: Strategy) -> dict[str, Any]:
     # The rule keeps the object that it gets, so this also finds lr=0.1. Another optimizer needs another rate.
     if rule.lr is not LocalSGD.lr or not rule.uses_sgd:
         given["local.lr"] = rule.lr
-    parts = (("schedule", rule.schedule, Schedule), ("server", strategy.server, PlainStep))
-    return given | {group: part for group, part, plain in parts if type(part) is not plain}
+    if not is_constant(rule.schedule):
+        given["schedule"] = rule.schedule
+    if type(strategy.server) is not PlainStep:
+        given["server"] = strategy.server
+    return given
