@@ -63,10 +63,7 @@ def _packages() -> str:
         needed = Requirement(text)
         if needed.marker is not None and not needed.marker.evaluate({"extra": ""}):
             continue
-        try:
-            version = metadata.version(needed.name)
-        except metadata.PackageNotFoundError:
-            version = "missing"
+        version = _version_of(needed.name)
         if version == "missing" or not needed.specifier.contains(version, prereleases=True):
             purpose = NEEDED_FOR.get(needed.name, "everything")
             wrong.append(f"{needed.name} is {version}, {purpose} needs {needed.specifier or 'it'}")
@@ -74,6 +71,17 @@ def _packages() -> str:
     if wrong:
         raise FedsimError(f"{'; '.join(wrong)} (found: {', '.join(found)})")
     return ", ".join(found)
+
+
+def _version_of(package: str) -> str:
+    from fedsim.flower import internals
+
+    try:
+        if package == "flwr":  # its nightly builds have another name
+            return internals.version()
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return "missing"
 
 
 def _flower() -> str:

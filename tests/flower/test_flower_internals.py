@@ -136,6 +136,20 @@ def test_the_doctor_names_what_flower_lacks(monkeypatch, capsys) -> None:
     assert re.search(r"private names: FAILED: flwr \S+ lacks flwr.server.compat.app:run_fl", capsys.readouterr().out)
 
 
+@pytest.mark.parametrize("beside", [None, f"{internals.TESTED}.0"])
+def test_the_doctor_names_the_version_of_a_nightly_build(beside: str | None, monkeypatch) -> None:
+    installed, version = {"flwr-nightly": "1.99.0.dev1", "flwr": beside}, metadata.version
+
+    def of_nightly(name: str) -> str:
+        if name not in installed:
+            return version(name)
+        return installed[name] or version("no such one")
+
+    monkeypatch.setattr(metadata, "version", of_nightly)
+    with pytest.raises(fedsim.FedsimError, match=r"^flwr is 1\.99\.0\.dev1, fedsim deploy"):
+        doctor._packages()
+
+
 @pytest.mark.parametrize("command", ["superlink", "supernode", "deploy"])
 def test_an_unknown_release_starts_no_deployment(command: str, undone, monkeypatch, capsys) -> None:
     monkeypatch.setattr(internals, "version", lambda: "2.0.0")
