@@ -309,6 +309,11 @@ class TraceBernoulli(_Matching, Slotted):
     def prepare(self, clients: int, randomness: Randomness) -> None:
         trace = load_version(self.path, self.sha256)
         self.long_run_share = trace.columns[PROBABILITY][self._rows("availability", trace, clients, randomness)]
+        if not self.long_run_share.any():
+            raise ConfigError(
+                f"availability.path={self.path}: {PROBABILITY} is 0 for all {clients} clients, so none is ever online; "
+                "give their devices a probability above 0"
+            )
         super().prepare(clients, randomness)
 
     @override

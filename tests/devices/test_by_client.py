@@ -72,6 +72,20 @@ def test_a_probability_in_per_cent_is_rejected(tmp_path):
         TraceBernoulli(str(tmp_path / "devices.csv"))
 
 
+def test_a_table_in_which_no_client_is_ever_online_is_rejected(tmp_path):
+    (tmp_path / "devices.csv").write_text("online_probability\n0\n0\n0.5\n")
+    model = TraceBernoulli(str(tmp_path / "devices.csv"), slot=1, match="position")
+    assert draws(model, 3).any()
+    with pytest.raises(ConfigError, match=r"devices\.csv: online_probability is 0 for all 2 clients"):
+        draws(model, 2)
+
+
+@pytest.mark.parametrize(("p", "is_never_online"), [(0, True), ([0, 0], True), ([0, 0.5], False)])
+def test_probabilities_of_zero_for_all_clients_get_a_warning(p, is_never_online, caplog):
+    draws(Bernoulli(p, slot=1), 2)
+    assert ("no client is ever online" in caplog.text) == is_never_online
+
+
 class ByNumber(FlopCompute):
     def draw_gflops(self, clients, draw):
         return 2.0 ** (np.arange(clients) * 3 % 8)

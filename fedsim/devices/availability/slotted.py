@@ -94,6 +94,8 @@ class Bernoulli(Slotted):
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         check_length("availability.p", self.p, clients)
+        if not np.any(self.p):
+            warn_once("availability.p=0: no client is ever online; give a probability above 0")
         super().prepare(clients, randomness)
 
     @override
