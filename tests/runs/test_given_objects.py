@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import ExponentialLR
 import fedsim
 from fedsim.legacy.old_runs.given import converted, doubt
 from fedsim.runs.grouping.corrections import corrections_since
+from fedsim.runs.provenance.identity import settings_of
 from fedsim.runs.storage import given_objects
 from fedsim.strategies.fedavg import FedAvg
 
@@ -293,3 +294,18 @@ def test_reports_mark_a_run_with_a_module_that_0_6_has_resumed(log, tmp_path):
     config = {"stop": {}, "strategy": {"_target_": "mine.Server", "module": {"_target_": "mine.Net", "weights": {}}}}
     found = corrections_since(fedsim.Run(tmp_path, config, {"fedsim": "0.6.0"}))
     assert any("thawed" in each.text for each in found) == ("resumed" in log)
+
+
+class WithGraph(FedAvg):
+    def __init__(self, graph):
+        super().__init__()
+        self.graph = graph
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+def test_a_sparse_argument_is_recorded_by_its_entries():
+    eye = torch.eye(3)
+    graphs = [each.to_sparse() for each in (eye, 2 * eye, eye.flip(0), torch.eye(3, 4))]
+    assert len({settings_of(WithGraph(each))["graph"]["sha256"] for each in graphs}) == 4
+    run = fedsim.simulate(WithGraph(eye.to_sparse_csr()), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
+    assert run.config["strategy"]["graph"] == settings_of(WithGraph(graphs[0]))["graph"]

@@ -332,11 +332,7 @@ def _as_yaml(value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return {"sha256": hashlib.sha256(np.ascontiguousarray(value).data).hexdigest()}
     if isinstance(value, Tensor):
-        if torch.nn.parameter.is_lazy(value):  # it has no values yet
-            return None
-        if value.ndim == 0:
-            return _as_yaml(value.item())
-        return _as_yaml(value.detach().cpu().flatten().contiguous().view(torch.uint8).numpy())  # NumPy has no bfloat16
+        return _tensor_as_yaml(value)
     if isinstance(value, (type, FunctionType)):
         return _target(value)
     if isinstance(value, Dataset):  # the identity has a separate hash of the data
@@ -344,6 +340,18 @@ def _as_yaml(value: Any) -> Any:
     if isinstance(value, torch.nn.Module):
         return {**_target(type(value)), "weights": _as_yaml(value.state_dict())}
     return {**_target(type(value)), **{name: _as_yaml(each) for name, each in shown_attributes(value).items()}}
+
+
+def _tensor_as_yaml(tensor: Tensor) -> Any:
+    if torch.nn.parameter.is_lazy(tensor):  # it has no values yet
+        return None
+    if tensor.layout is not torch.strided:
+        entries = tensor.detach().to_sparse().coalesce()
+        parts = {"shape": tensor.shape, "indices": entries.indices(), "values": entries.values()}
+        return {"sha256": _sha256_of(_as_yaml(parts))}
+    if tensor.ndim == 0:
+        return _as_yaml(tensor.item())
+    return _as_yaml(tensor.detach().cpu().flatten().contiguous().view(torch.uint8).numpy())  # NumPy has no bfloat16
 
 
 def _target(value: type | FunctionType) -> dict[str, str]:
