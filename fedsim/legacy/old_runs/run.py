@@ -14,7 +14,7 @@ from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.special_cases import MISREAD_GRAPH
 from fedsim.devices.edges import EdgeFile
-from fedsim.legacy.old_runs import bypasses, checkpoints, clock
+from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
@@ -47,8 +47,11 @@ class OldRun:
     def restoring(self, sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
         """Context in which ``sim`` can restore the state from one of the run's checkpoints."""
         self._accountant = checkpoints.outdated_accountant(sim, state)
+        is_before_0_8 = "special_cases" not in state
         with checkpoints.restoring(sim, state):
             yield
+        if self.is_before(0, 8):
+            gossip.find_repeated_steps(sim, is_old_checkpoint=is_before_0_8)
         bypasses.recover(sim, state, self._run)
 
     def announce(self, sim: Simulation) -> dict[str, Any]:
