@@ -35,7 +35,7 @@ class Overridable:
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        if _package(cls.__module__) == "fedsim":
+        if package_of(cls.__module__) == "fedsim":
             cls._originals = {name: getattr(cls, name, None) for name in dir(cls) if not name.startswith("__")}
 
     def unused_settings(self) -> dict[str, str]:
@@ -142,10 +142,10 @@ def is_user_code(file: str) -> bool:
 def is_users(value: type | FunctionType | ModuleType) -> bool:
     """Return whether a class, function or Python module is the user's code. Those of a notebook have no file."""
     name = value.__name__ if isinstance(value, ModuleType) else str(value.__module__)
-    files = (getattr(sys.modules.get(each), "__file__", None) for each in (_package(name), name))
+    files = (getattr(sys.modules.get(each), "__file__", None) for each in (package_of(name), name))
     if file := next(filter(None, files), None):
         return name == "__main__" or (not is_fedsim(name) and is_user_code(os.path.abspath(file)))
-    return _package(name) not in sys.stdlib_module_names
+    return package_of(name) not in sys.stdlib_module_names
 
 
 OUTPUTS = (
@@ -180,10 +180,10 @@ def modules_of(objects: Iterable[Any]) -> set[str]:
     definitions = [each for value in objects for each in (value, *type(value).__mro__)]
     defining = {getattr(each, "__module__", None) or "builtins" for each in definitions}
     defining = {name for name in defining if not _is_library(name)}
-    of_users = {name for name in defining if _package(name) != "fedsim"}
+    of_users = {name for name in defining if package_of(name) != "fedsim"}
     if not of_users:  # the search below takes 10 ms
         return defining
-    packages, folders = {_package(name) for name in of_users}, {_folder(name) for name in of_users} - {""}
+    packages, folders = {package_of(name) for name in of_users}, {_folder(name) for name in of_users} - {""}
     return defining | {name for name, package, folder in _other_modules() if package in packages or folder in folders}
 
 
@@ -194,20 +194,20 @@ def _other_modules() -> list[tuple[str, str, str]]:
     """Return name, package and folder of the loaded modules outside fedsim and its libraries; kept until an import."""
     global _searched
     if (loaded := sys.modules.copy()) != _searched[0]:
-        names = [name for name in loaded if _package(name) != "fedsim" and not _is_library(name)]
-        _searched = loaded, [(name, _package(name), _folder(name)) for name in names]
+        names = [name for name in loaded if package_of(name) != "fedsim" and not _is_library(name)]
+        _searched = loaded, [(name, package_of(name), _folder(name)) for name in names]
     return _searched[1]
 
 
 @cache
-def _package(module: str) -> str:
+def package_of(module: str) -> str:
     """Return the top-level package of a module."""
     return module.partition(".")[0]
 
 
 @cache
 def _is_library(module: str) -> bool:
-    return _package(module) in sys.stdlib_module_names or _package(module) in LIBRARIES
+    return package_of(module) in sys.stdlib_module_names or package_of(module) in LIBRARIES
 
 
 def _folder(module: str) -> str:

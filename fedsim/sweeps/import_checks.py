@@ -16,9 +16,9 @@ import torch
 from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
-from fedsim.core.introspection import is_user_code
+from fedsim.core.introspection import is_user_code, package_of
 from fedsim.core.process.settings import process_settings
-from fedsim.sweeps.libraries import file_of, package_of
+from fedsim.sweeps.libraries import file_of
 
 __all__: list[str] = []
 

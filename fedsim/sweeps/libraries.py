@@ -19,15 +19,10 @@ from typing import Any
 
 from typing_extensions import override
 
-from fedsim.core.introspection import is_user_code, modules_of
+from fedsim.core.introspection import is_user_code, modules_of, package_of
 from fedsim.runs.parts import objects_of, with_nested
 
 __all__: list[str] = []
-
-
-def package_of(name: str) -> str:
-    """Return the top-level package of a module."""
-    return name.partition(".")[0]
 
 
 def file_of(name: str) -> str:

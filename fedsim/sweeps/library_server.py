@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from fedsim.core.introspection import LIBRARIES
+from fedsim.core.introspection import LIBRARIES, package_of
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.given_code import GivenCode
 from fedsim.sweeps.fork_server import SERVER_ERRORS, ForkServer
 from fedsim.sweeps.import_checks import has_loaded, import_safely
-from fedsim.sweeps.libraries import libraries_of, modules_in, package_of
+from fedsim.sweeps.libraries import libraries_of, modules_in
 from fedsim.sweeps.processes import fork_server
 from fedsim.sweeps.run_output import send_output
 
