@@ -266,6 +266,7 @@ assert not {"fedsim.legacy.stored_as", "fedsim.legacy.old_runs"} & sys.modules.k
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_new_setting_touches_only_its_class(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     root, words = Path(fedsim.__file__).parents[1], f"{stored_runs.TABLE} cohort=3 strategy=scaffold"

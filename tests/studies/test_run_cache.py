@@ -225,7 +225,8 @@ def test_a_partition_that_is_replaced_during_a_study_is_named(runs, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in range(1, 5))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(5))
 def test_any_history_ends_with_the_table_of_a_new_folder(runs, seed):
     draw = random.Random(seed)
     code, contents, seeds, path, order = {}, [0], [0], "a.npz", ["A"]

@@ -143,6 +143,7 @@ def test_another_processor_makes_the_waiting_runs_of_a_sweep(capsys: pytest.Capt
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("prune", [False, True])
 def test_another_processor_completes_the_other_methods_of_a_study(prune: bool) -> None:
     happen(TERMINATE)
