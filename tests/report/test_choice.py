@@ -14,7 +14,7 @@ from support.written_runs import FEDAVG, FEDBUFF, groups_of, made_up_run, write_
 from fedsim import ConfigError, load
 from fedsim.cli.main import main
 from fedsim.report.best import keep_best
-from fedsim.report.choice import Candidate, Criterion, choose, criterion_for, validation_column
+from fedsim.report.choice import Candidate, Criterion, choose, criterion_for, validation_column, values_text
 
 FINAL = Criterion("val_accuracy", larger_is_better=True)
 
@@ -220,7 +220,7 @@ def test_the_best_of_each_method_is_kept_with_the_values_that_it_has_varied() ->
     groups = {
         "avg, a": group_of(0.5, local={"lr": 1, "steps": 5}),
         "avg, b": group_of(0.6, local={"lr": 2, "steps": 5}),
-        "avg, b, unfinished": group_of(0.9, (1,), finished=False, local={"lr": 2, "steps": 5}),
+        "avg, also b, unfinished": group_of(0.9, (1,), finished=False, local={"lr": 2, "steps": 5}),
         "avg, c, unfinished": group_of(0.9, finished=False, local={"lr": 3, "steps": 5}),
         "buff": group_of(0.1, strategy=FEDBUFF, local={"lr": 1, "steps": 9}),
     }
@@ -262,3 +262,13 @@ def test_a_free_larger_batch_is_named_if_time_decides(by: str, stopped: str, war
 
     _, warnings = chosen([tried(8), tried(64)], Criterion("val_accuracy", True, by, 0.5))
     assert ["a step takes the same time" in line for line in warnings] == [True] * warns
+
+
+def test_methods_whose_labels_have_the_same_common_part_keep_separate_choices() -> None:
+    groups = {f"avg, {k}{lr}": group_of(lr / 10, local={"lr": lr, "steps": k}) for k in (5, 6) for lr in (1, 2)}
+    kept, choices = keep_best(groups, ["local.lr"], FINAL, lambda _: None)
+    assert (list(kept), list(choices)) == (["avg, 52", "avg, 62"], ["avg", "avg, 61"])
+
+
+def test_values_are_written_as_on_a_command_line() -> None:
+    assert values_text({"a": None, "b": True, "c": False, "d": 1, "e": "x"}) == "a=null b=true c=false d=1 e=x"

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
+import pyarrow as pa
 import pytest
 from scipy import stats
 from support.written_runs import made_up_run, write_run
 
 from fedsim.core.errors import ConfigError
 from fedsim.report.claims import ClaimResult, claim_results, with_disagreements
+from fedsim.report.comparison import compare
 from fedsim.report.making import report_of_cases
+from fedsim.report.measures import rankings
 from fedsim.runs import load
 from fedsim.runs.grouping.cases import Case, Claim
 from fedsim.runs.grouping.paired import Value
@@ -256,3 +261,23 @@ def test_a_significant_ranking_beside_an_undecided_claim_is_explained(rival, mea
     ).comparisons
     assert len(found.remarks) == 1 + bool(why)
     assert not why or found.remarks[1].startswith(f"The general ranking finds a significant difference, because {why}")
+
+
+def test_training_alone_is_judged_on_each_sites_own_rows():
+    def at_sites(seed, pooled, own, reference=None):
+        config = {"partition": {"_target_": "fedsim.data.Natural"}, "problem": {"client_test": 0}}
+        about = {"config": config, "manifest": {"reference": reference}}
+        run = made_up_run(seed=seed, accuracy=[pooled], summary={"metrics": {"loss": 1, "accuracy": pooled}}, **about)
+        return replace(run, in_memory={**run.in_memory, "sites": pa.table({"client": [0, 1], "accuracy": own})})
+
+    together = [at_sites(0, 0.9, [0.5, 0.7]), at_sites(1, 0.9, [0.6, 0.8])]
+    alone = [at_sites(0, 0.1, [0.7, 0.9], "separate"), at_sites(1, 0.1, [0.8, 0.8], "separate")]
+    found = planned(together, alone, metric="accuracy")
+    assert (found.by, found.judgement.effect.value) == ("own_rows", pytest.approx(0.65 - 0.8))
+    assert planned(together, alone, "time", metric="accuracy").by == "time"
+    ranked = rankings(compare({"A": together, "B": alone}, [found.target], {}))
+    own = ranked["own_rows"]
+    assert {label: each.value for label, each in own.estimates.items()} == pytest.approx({"A": 0.65, "B": 0.8})
+    assert replace(own, samples={}) == Ranking({}, "accuracy on own rows", "", False, True, ["B"], "accuracy")
+    assert list(ranked["late"].samples) == ["A"]
+    assert list(rankings(compare({"B": alone}, [found.target], {}))["late"].samples) == ["B"]

@@ -166,6 +166,8 @@ def test_the_direction_is_the_users_or_that_which_some_runs_state():
     )
     for runs, better in (((plain, larger), "larger"), ((plain, smaller), "smaller")):
         assert target_of(*runs, metric="mine", level=3) == (Target("mine", "mine", 3, False, better), [])
+    configured = run(distance=[2, 1], config={"target": 3})
+    assert target_of(configured, better="larger")[0] == Target("distance", "distance", 3, False, "larger")
     assert target_of(larger, metric="mine", better="smaller")[0].better == "smaller"
     assert "the runs disagree" in target_of(larger, smaller, metric="mine")[1][0]
     assert "--better larger" in target_of(plain, metric="mine")[1][0]
@@ -236,6 +238,8 @@ def test_summaries_have_the_final_value_and_that_at_the_best_validation(better, 
     found = compare(groups, [Target("auc", "val_auc", None, False, better)], {"A": "B", "C": "B"})
     assert found.summaries[0]["A"][:2] == (interval(0.6, 0.7, 0.9), interval(*best))
     assert found.differences[0]["A"].final == interval(0.5, 0.3)
+    assert repr(found) == "Comparison(final auc: {'A': 0.7333, 'B': 0.25, 'C': nan})"
+    assert (found.target.best_name, HALF.best_name) == ("auc at best val_auc", "best accuracy")
     assert (found.summaries[0]["C"].final.n, found.differences[0]["C"].final.n) == (0, 0)
 
 

@@ -235,3 +235,8 @@ def test_the_smallest_sites_are_left_out_until_the_mean_is_nearly_as_precise_as_
     # One of eleven must stay, so the least error is sqrt(1012) / 13. With three it is sqrt(3012) / 15.
     assert too_small(sites(*[(20, 1e3)] * 11, large=12)) == list(range(8))
     assert too_small([None]) == []
+
+
+def test_holm_begins_with_the_largest_t_and_not_with_the_largest_gain() -> None:
+    leads = [Difference(t * error, {}, 50, Spread(error**2, 30)) for t, error in ((2.1, 10), (2.5, 0.1))]
+    assert [each.answer for each in decide(leads)] == ["gains", "gains"]  # the quantiles are 2.36, and then 2.04

@@ -187,6 +187,7 @@ def test_only_a_lead_that_the_correction_has_undone_is_said_to_be_so():
     assert 0.05 / 3 < stats.ttest_rel(np.log(near), np.log(A)).pvalue < 0.05
     assert "The next" not in sentences(by_time(A=A, B=near, C=far))[1]
     assert "which is not significant after the correction for all pairs (" in sentences(by_time(A=A, B=near, C=far))[1]
+    assert wordings(by_time(A=A, B=near, C=far))[1][1].endswith(", not corrected for all pairs).")
     full, short, _ = wordings(by_time(A=A, C=far))[1]
     assert "correct" not in full + short
     assert wordings(by_time(A=A, B=[125, 250, MISS]))[1][1] == "B needs more than 12.5 times as long."
@@ -282,7 +283,7 @@ def test_each_scenario_is_tested_by_itself_and_only_with_one_target():
     row += [outcome("1", "Y", times={"M": A}), outcome("2", "Y", times={"M": TWICE}, target=replace(HALF, level=0.6))]
     found = ablations(row)
     assert [(each.outcome, each.measure) for each in found] == [(row[0], "late"), (row[2], "late")]
-    assert ablation_verdict(found)[0].endswith("(X): for M, 1 is significantly better than 2.")
+    assert ablation_verdict(found)[0].endswith("of the run (X): for M, 1 is significantly better than 2.")
     assert brief_ablation(found)[1] == "alpha has a significant effect for M in at least one scenario."
     (table,) = ablation_tables(found)
     assert (table.columns[2], "in one scenario" in table.caption) == ("Difference in points against best", True)
@@ -297,7 +298,14 @@ def test_an_unfinished_value_is_left_out_and_a_diverged_one_only_of_the_metric()
     row[3].rankings["time"] = replace(row[3].rankings["time"], relative=False)
     found = ablations(row)
     assert [each.ranking.outsiders for each in found] == [["4"], ["3", "4"]]
+    assert brief_ablation(found) == ["The effect of alpha could not be tested."]
     table = ablation_tables(found)[0]
     assert [each[2:4] for each in cells(table)] == [["never reached", "-"], ["-", "-"], ["-", "0/3"], ["left out", "-"]]
     assert (table.columns[2], table.caption.endswith("gives a bound.")) == ("Difference in s against best", True)
     assert [each.measure for each in ablations(row[::2])] == ["time"]
+
+
+def test_a_baseline_that_only_seems_faster_by_giving_up_gets_no_sentence():
+    ranking = by_time(A=A, B=TWICE, C=TENFOLD)
+    ranking.samples["Quitter"] = {seed: Value(1 + int(seed), missed=True) for seed in "012"}
+    assert not [each for each in sentences(ranking, baselines={"A": "Quitter"}) if "baseline" in each]

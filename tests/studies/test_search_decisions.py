@@ -443,3 +443,15 @@ def test_a_key_that_cannot_grow_does_not_stop_the_next():
     grid = {"name": ["x"], "flat": [1, 2], "whole": [1, 2], "a": [1, 2]}
     found = tuned(grid, lambda name, flat, whole, a: (0.5, peak(a, 4) - whole / 10), extend=3)
     assert found.best == {"name": "x", "flat": 1, "whole": 1, "a": 4}
+
+
+def test_a_grid_grows_although_the_inner_value_has_failed():
+    assert tuned({"a": [1, 2]}, lambda a: (FAILS,) if a == 1 else (0.5, peak(a, 4)), extend=3).best == {"a": 4}
+
+
+def test_a_case_is_pruned_after_one_whose_runs_have_all_failed():
+    def curve(a, method):
+        return (FAILS,) if "bad" in method else (peak(a, 1),) * 2
+
+    found = tuned({"a": [1, 2, 4]}, curve, {"scenarios": {"bad": None, "good": None}}, prune=True)
+    assert found.choices["M, good"].pruned == [{"a": 4}]

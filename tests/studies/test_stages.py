@@ -13,6 +13,7 @@ import pytest
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
+from fedsim.core.errors import FedsimError
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.launch import Launch
 from fedsim.studies.longer import continue_shorter
@@ -90,6 +91,13 @@ def test_failed_runs_are_named_and_the_others_are_reported():
     record = StudyRecord.read(Path("out"))
     assert [tuple(each) for each in record.failed] == [(Path(result.failed[-1]).name, "Half", "Half", "")]
     assert (record.default_seed, list(record.warnings[-2:])) == (None, expected)
+
+
+@pytest.mark.usefixtures("picky")
+def test_a_study_without_a_complete_run_is_an_error():
+    study = {"settings": SMALL | {"strategy": "picky"}, "budget": {"rounds": 1}, "seeds": [0]}
+    with pytest.raises(FedsimError, match="no method has a complete run"):
+        fedsim.compare(study | {"methods": {"M": {"strategy.fails": [0]}}}, out="out")
 
 
 def planned(*words: str) -> PlannedRun:
