@@ -127,7 +127,6 @@ def test_no_noise_and_no_clipping_is_the_plain_run(sampling: str, cohort: int) -
     torch.testing.assert_close(private, plain, rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.repeats
 def test_a_round_without_clients_stays_without_their_updates() -> None:
     """Such a round is drawn again. If that counted, clients would take part more often than the guarantee assumes."""
     for privacy, unchanged in [(None, False), (LOOSE, True)]:
@@ -135,7 +134,6 @@ def test_a_round_without_clients_stays_without_their_updates() -> None:
         assert bool((run.metrics.distance.diff() == 0).any()) is unchanged
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_epsilon_is_that_of_the_client_that_took_part_most(strategy: Any) -> None:
     run = simulate(strategy(weighting="uniform"), GaussianNoise(noise_multiplier=3.0))
@@ -146,7 +144,6 @@ def test_epsilon_is_that_of_the_client_that_took_part_most(strategy: Any) -> Non
     assert run.metrics.epsilon.iloc[0] == 0
 
 
-@pytest.mark.repeats
 def test_sampling_counts_only_if_it_is_hidden() -> None:
     private, sampled = GaussianNoise(noise_multiplier=2.0), Round(sampling="binomial")
     run = simulate(FedAvg(weighting="uniform", round=sampled), private)
@@ -161,7 +158,6 @@ def test_sampling_counts_only_if_it_is_hidden() -> None:
         assert run.metrics.epsilon.iloc[-1] > epsilon(10, 2.0, 1e-5, 5 / 20)
 
 
-@pytest.mark.repeats
 def test_a_run_ends_before_it_exceeds_its_budget() -> None:
     run = simulate(
         FedAvg(weighting="uniform"), GaussianNoise(noise_multiplier=6.0, budget=4.0), cohort=20, stop=Stop(rounds=500)
@@ -172,7 +168,6 @@ def test_a_run_ends_before_it_exceeds_its_budget() -> None:
     assert run.metrics.epsilon.max() <= 4.0
 
 
-@pytest.mark.repeats
 def test_several_updates_of_a_client_in_a_buffer_do_not_exceed_the_budget() -> None:
     private = GaussianNoise(noise_multiplier=10.0, budget=5.0)
     run = simulate(FedBuff(buffer_size=6), private, clients=5, stop=Stop(rounds=100))

@@ -165,7 +165,6 @@ def test_equal_arguments_form_one_group_however_they_are_given():
         assert len(group([simulate(each, seed) for seed, each in enumerate(strategies)])) == 1
 
 
-@pytest.mark.repeats
 def test_what_follows_from_the_seed_or_from_a_run_is_no_argument():
     class Counting(OwnRule):
         def finish(self, ctx, x):
@@ -200,7 +199,6 @@ def test_runs_without_a_record_keep_their_groups_and_the_hash_is_that_of_the_con
     assert list(group([without_record(second), without_record(third)])) == ["own"]
 
 
-@pytest.mark.repeats
 def test_a_resume_rejects_other_arguments(tmp_path):
     more = {"out": tmp_path, "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     simulate(Listing([50]), **more)

@@ -135,7 +135,6 @@ class Loaded(Relabelled):
     data_depends_on_seed = False
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [Mixed, Relabelled, Grandchild, Loaded])
 def test_data_that_a_subclass_prepares_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
@@ -188,7 +187,6 @@ def test_a_run_with_the_hash_of_its_base_class_goes_on(tmp_path: Path) -> None:
     assert list(groups(tmp_path / "runs").values()) == [[0, 1]]
 
 
-@pytest.mark.repeats
 def test_data_that_have_moved_are_the_same(tmp_path: Path) -> None:
     first = simulate(PROBLEMS["file"](saved(tmp_path / "a.npz")))
     stopped(PROBLEMS["file"](saved(tmp_path / "a.npz")), tmp_path / "run")

@@ -59,7 +59,6 @@ def test_the_search_finds_the_best_order(rate, noise):
         assert epsilon_of_steps(steps, noise, rate, 1e-5) == pytest.approx(epsilon(steps, noise, 1e-5, rate), rel=1e-9)
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [lambda: FedAvg(RULE, round=Round(over_selection=2)), lambda: FedBuff(RULE)])
 def test_every_task_counts_also_if_its_update_is_not_used(strategy):
@@ -71,7 +70,6 @@ def test_every_task_counts_also_if_its_update_is_not_used(strategy):
     assert list(run.events["samples"]) == list(run.events["steps"] * expected_batch)
 
 
-@pytest.mark.repeats
 def test_a_row_of_the_metrics_counts_the_rounds_before_it():
     run = private(FedAvg(RULE, round=Round(sampling="online")), ExampleNoise(), 3)
     rate = run.clients["sampling_rate"].max()
@@ -105,7 +103,6 @@ def test_each_client_gets_the_noise_for_its_epsilon(strategy):
     assert clients["epsilon"].between(2.99, 3).all()
 
 
-@pytest.mark.repeats
 def test_a_task_that_the_budget_cuts_counts_only_the_examples_of_its_steps():
     strategy = FedCompass(LocalSGD(batch_size=4), min_steps=7, max_steps=7)
     run = private(strategy, ExampleNoise(noise_multiplier=2, budget=3), 6, eval_every=0)
@@ -122,7 +119,6 @@ def test_limits_that_allow_no_task_are_rejected():
         fedsim.simulate(FedBuff(), small(), clients=8, privacy=ExampleNoise(epsilon=1), stop=Stop(time_limit=5))
 
 
-@pytest.mark.repeats
 def test_code_of_the_user_is_listed_as_not_covered():
     @dataclass
     class Mine(LocalSGD):
@@ -151,7 +147,6 @@ def hospitals(out, seed=0, target=None, initial=None, **settings):
     return fedsim.simulate(FedAvg(RULE), problem, clients=3, cohort=3, privacy=ExampleNoise(), **more)
 
 
-@pytest.mark.repeats
 def test_what_reads_rows_without_noise_is_listed_or_left_out(tmp_path, caplog):
     run = hospitals(tmp_path / "run", target=1, class_weights="balanced")
     assert {"pooled class weights", "early stopping"} <= set(run.guarantee.not_covered)
@@ -186,7 +181,6 @@ def test_a_resumed_run_has_the_same_bits_and_epsilons(tmp_path):
     assert whole.clients.equals(resumed.clients)
 
 
-@pytest.mark.repeats
 def test_a_continued_run_counts_the_tasks_that_started_at_its_first_end(tmp_path):
     saved = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     private(FedAvg(RULE), ExampleNoise(), 2, **saved)
@@ -199,7 +193,6 @@ def test_a_continued_run_counts_the_tasks_that_started_at_its_first_end(tmp_path
     assert list(whole.events["steps"]) == list(continued.events["steps"])
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedfix", "fedcompass"])
 def test_a_larger_budget_brings_clients_back(tmp_path, capsys, strategy):
@@ -216,7 +209,6 @@ def test_a_larger_budget_brings_clients_back(tmp_path, capsys, strategy):
     assert 4 < run.guarantee.epsilon <= 6
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [0, 1])
 def test_the_run_of_the_initial_model_counts(tmp_path, seed):
@@ -234,7 +226,6 @@ def test_the_run_of_the_initial_model_counts(tmp_path, seed):
     assert "the initial model" in of_clients.guarantee.not_covered
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("batches", [(8, 2), (2, 8)])
 def test_the_least_private_steps_of_a_client_count_for_all_of_them(batches):
     class TwoJobs(FedAvg):

@@ -58,7 +58,6 @@ class Pull(Quadratic):
         self.centres[:4], self.centres[4:] = -1000.0, 1000.0
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("make", "neighbours"),
@@ -176,7 +175,6 @@ def test_the_change_is_clipped_and_not_the_state(method: str) -> None:
 # ---- privacy.epsilon -----------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("round", "settings", "more"),
@@ -200,7 +198,6 @@ def test_the_chosen_noise_uses_up_epsilon(round: Any, settings: Any, more: Any, 
     assert same.guarantee == run.guarantee
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("noise_by", ["server", "client"])
 def test_a_resumed_run_keeps_its_noise_and_what_it_clips(noise_by: str, tmp_path: Any) -> None:
     def run(**more: Any) -> fedsim.Run:
@@ -250,7 +247,6 @@ def test_a_given_noise_multiplier_is_not_replaced_silently(caplog: Any) -> None:
 # ---- what a run says -----------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("make", [lambda: (fedavg(), GaussianNoise()), lambda: (SpiderBoost(), None)])
 def test_a_run_without_evaluations_states_its_guarantee(make: Any, tmp_path: Any) -> None:
     simulate(*make(), clients=5, stop=Stop(rounds=1), eval_every=0, out=tmp_path / "run")
@@ -271,7 +267,6 @@ FRAME = pd.DataFrame({"a": np.arange(40.0), "kind": ["x", "y"] * 20, "flag": Tru
 PIXELS = np.arange(160, dtype=np.uint8).reshape(40, 2, 2)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("data", "pooled"),
     [
@@ -290,7 +285,6 @@ def test_pooled_statistics_are_named(data: Any, pooled: tuple[str, ...], caplog:
     assert caplog.text.count("epsilon does not cover pooled") == len(pooled)
 
 
-@pytest.mark.repeats
 def test_other_results_without_noise_are_named() -> None:
     problem = fedsim.Classification(table(), Logistic(), Iid())
     run = simulate(SpiderBoost(), None, problem, clients=6, selection=PowerOfChoice())
@@ -340,7 +334,6 @@ def test_a_budget_with_sampling_allows_exactly_the_rounds_within_it() -> None:
     assert simulate(fedavg(sampling="binomial"), privacy).summary["round"] == 4
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("stragglers", ["late", "cancel"])
 def test_only_late_stragglers_make_the_draws_unknown(stragglers: str) -> None:
     run = simulate(fedavg(over_selection=1.2, stragglers=stragglers), GaussianNoise(epsilon=8))

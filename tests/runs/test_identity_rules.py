@@ -10,12 +10,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support import ROOT
 
 import fedsim
 from fedsim.core.snapshot import Snapshot, keeping
 from fedsim.data.partitions import PartitionFile
 from fedsim.runs import Run
 from fedsim.runs.provenance import identity
+from fedsim.runs.provenance.changes import changed_setting
 from fedsim.runs.provenance.imported_files import file_name, file_named, files_of_module, imported_files
 from fedsim.runs.provenance.named_files import file_entries
 from fedsim.runs.provenance.places import known_content, places_of, without_places
@@ -163,6 +165,24 @@ def test_the_parts_of_a_run_include_those_within_others():
     strategy, problem, system = FedAvg(), fedsim.Quadratic(), fedsim.System()
     found = set(map(id, identity.parts_of(strategy, problem, system)))
     assert found >= set(map(id, (strategy, strategy.jobs["train"], problem, system.compute, system.network)))
+
+
+def test_the_hash_of_the_code_covers_the_package_its_kernel_and_its_strategies():
+    files = {path.relative_to(ROOT).as_posix(): path for path in ROOT.glob("fedsim/**/*.[pch]*") if path.is_file()}
+    files |= {f"fedsim/strategies/{path.name}": path for path in ROOT.glob("strategies/*.py")}
+    expected = {name: sha256(path.read_text()) for name, path in files.items() if path.suffix in (".py", ".c", ".h")}
+    identity._fedsim_code.cache_clear(), identity._package_code.cache_clear()
+    assert identity.source_hashes([]) == expected
+
+
+def test_an_edited_configuration_is_noticed_unless_its_new_hash_was_announced():
+    written, edited = {"seed": 1, "rounds": 2}, {"seed": 1, "rounds": 3}
+    manifest = {"config_sha256": identity.config_sha256(written)}
+    assert identity.stored_sha256(Run(None, edited, manifest)) == manifest["config_sha256"]
+    now = {"config_sha256": identity.config_sha256(edited)}
+    assert changed_setting(Run(None, edited, manifest), edited, now) == "its config.yaml was edited"
+    manifest[identity.NEXT_CONFIG] = now["config_sha256"]
+    assert identity.stored_sha256(Run(None, edited, manifest)) == now["config_sha256"]
 
 
 def test_comments_count_only_in_the_files_of_libraries():

@@ -42,7 +42,6 @@ def trained(
     return fedsim.simulate(strategy, problem, stop=Stop(rounds=rounds), out=out, **settings)
 
 
-@pytest.mark.repeats
 def test_a_chain_has_the_epsilon_of_one_long_run(caplog: pytest.LogCaptureFixture) -> None:
     first = trained("first", 3)
     trained("second", 2, initial=FIRST)
@@ -57,7 +56,6 @@ def test_a_chain_has_the_epsilon_of_one_long_run(caplog: pytest.LogCaptureFixtur
     assert "repeats its noise" in caplog.text
 
 
-@pytest.mark.repeats
 def test_runs_with_different_noise_add_their_precisions() -> None:
     trained("first", 3, "fixed", cohort=4)
     second = trained(None, 2, "fixed", cohort=4, initial=FIRST, privacy=GaussianNoise("client", noise_multiplier=4))
@@ -67,7 +65,6 @@ def test_runs_with_different_noise_add_their_precisions() -> None:
     assert "neighbours" in trained(None, 1, initial=FIRST).guarantee.caveat
 
 
-@pytest.mark.repeats
 def test_a_strategy_with_its_own_noise_counts_the_initial_model() -> None:
     def spider(out: str | None, rounds: int, **more: Any) -> fedsim.Run:
         return trained(out, rounds, strategy=SpiderBoost(noise=3.0), privacy=None, cohort=4, **more)
@@ -94,7 +91,6 @@ def test_any_other_origin_is_not_covered_in_the_whole_chain(origin: Any, caplog:
     assert trained(None, 1, initial="second/model.safetensors").guarantee.not_covered == UNCOVERED
 
 
-@pytest.mark.repeats
 def test_a_file_that_the_run_has_not_written_is_not_covered() -> None:
     trained("first", 1), trained("plain", 1, privacy=None)
     shutil.copy("plain/model.safetensors", FIRST)
@@ -118,7 +114,6 @@ def with_budget(out: str | None, releases: int, **more: Any) -> fedsim.Run:
     return trained(out, 50, privacy=privacy, checkpoint=kept, seed=9, **more)
 
 
-@pytest.mark.repeats
 def test_the_budget_limits_one_run_and_a_resume_may_raise_it(caplog: pytest.LogCaptureFixture) -> None:
     trained("first", 3)
     assert with_budget("second", 2, initial=FIRST).summary["round"] == 2

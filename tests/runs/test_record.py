@@ -86,7 +86,6 @@ def test_the_object_of_every_choice_has_the_settings_of_its_configuration(group)
     assert checked
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("seeds", "values", "expected", "named"),
     [
@@ -105,7 +104,6 @@ def test_evidence_divides_runs_unless_it_differs_with_each_seed(seeds, values, e
     assert [f"differ in {named}" in line for line in lines] == wanted
 
 
-@pytest.mark.repeats
 def test_results_that_a_program_collects_divide_no_runs():
     rounds, results, runs = [], {}, []
     assert grouped([simulate(Filling(rounds), seed) for seed in range(3)]) == ({"filling": [0, 1, 2]}, [])
@@ -123,7 +121,6 @@ def test_what_a_constructor_passes_to_fedsim_is_a_setting():
         assert list(grouped(runs)[0]) == [f"{key.removeprefix('strategy.')}={value}" for value in (0.01, 0.02)]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", [FedAvg, Scaffold, Keeping])
 def test_a_rule_that_is_changed_after_the_constructor_has_the_new_setting(kind):
     strategy = kind()
@@ -160,7 +157,6 @@ def test_runs_with_a_config_of_their_program_keep_their_seeds_and_join_old_runs(
     assert grouped([*runs, unpacked("0.5.0") / "complete/python_scaffold"])[0] == {"scaffold": [1, 2, 0]}
 
 
-@pytest.mark.repeats
 def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tmp_path, caplog):
     first = simulate(Keeping(Namespace(mu=1)), out=tmp_path, **KEPT)
     resume = functools.partial(simulate, out=tmp_path, resume=True, **KEPT)
@@ -173,7 +169,6 @@ def test_a_resume_warns_of_other_evidence_and_needs_leave_for_other_arguments(tm
     assert allowed.manifest["changed_on_resume"] == ["strategy.rate=0.1, not 0.2"]
 
 
-@pytest.mark.repeats
 def test_a_notebook_resumes_with_the_list_that_the_run_has_filled(tmp_path):
     seen = []
     for rounds in (2, 3, 5):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib
 import linecache
+import os
 import pickle
+import py_compile
 import sys
 import traceback
 from pathlib import Path
@@ -62,6 +64,34 @@ def files(tmp_path, monkeypatch):
 )
 def test_only_statements_count(text, is_same):
     assert (Source(text.encode()).statements == Source(b"def f(x):\n    return x + 1\n").statements) == is_same
+
+
+@pytest.mark.parametrize(("kept", "present", "age"), [(1, 1, 5), (2, 1, 5), (2, 2, 0), (2, 2, -5)])
+def test_compiled_code_stands_only_for_the_kept_text(kept, present, age):
+    """The cache has the text 1. Python itself would take it for every text of this size and time."""
+
+    def write(rate):
+        Path("kept_rate.py").write_text(f"RATE = {rate}")
+        os.utime("kept_rate.py", (1000, 1000))
+
+    write(1)
+    cache = py_compile.compile("kept_rate.py", invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
+    os.utime(cache, (1000 + age, 1000 + age))
+    with keeping(Snapshot()) as snapshot:
+        write(kept)
+        files_of_module("kept_rate")
+        write(present)
+        assert kept == importlib.import_module("kept_rate").RATE
+    assert snapshot.imported == {"kept_rate": os.path.abspath("kept_rate.py")}
+
+
+@pytest.mark.parametrize("is_same_process", [False, True])
+def test_each_run_of_a_command_notes_its_own_imports(is_same_process):
+    with keeping(Snapshot(imported={"of_another_run": "other.py"})) as snapshot:
+        adopt_snapshot(snapshot if is_same_process else pickle.loads(pickle.dumps(snapshot)))
+        importlib.import_module("kept_rate")
+        assert current_snapshot().imported == {"kept_rate": os.path.abspath("kept_rate.py")}
+    assert current_snapshot() is None
 
 
 def test_a_run_imports_the_files_of_the_start_with_their_paths_and_lines(tmp_path):

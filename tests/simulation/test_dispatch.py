@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from support import Hooks, apply, simulate
 import fedsim
 from fedsim import ConfigError, LocalSGD, Stop
 from fedsim.core.errors import SimulationError
+from fedsim.core.special_cases import LOWERED_STEPS
 from fedsim.simulation import starting
 
 
@@ -119,3 +121,17 @@ def test_the_rate_that_a_rule_chooses_may_be_zero_but_not_negative():
 def test_requested_steps_are_not_confused_also_when_their_cache_is_full(monkeypatch):
     monkeypatch.setattr(starting, "MAXIMUM_CACHED", 2)
     assert list(events(lambda fed: fed.dispatch([0, 1, 2], steps=[3, 0, 2])).steps) == [3, 0, 2]
+
+
+@pytest.mark.parametrize("made", [2, 3])
+@pytest.mark.parametrize("is_declared", [False, True])
+@pytest.mark.parametrize("has_own_step", [False, True])
+def test_lowered_steps_are_logged_and_marked_unless_all_releases_have_followed_them(made, is_declared, has_own_step):
+    attributes = {"trains_at_dispatch": is_declared} | ({"one_step": lambda *_: None} if has_own_step else {})
+    strategy, warnings = Hooks(type("Own", (LocalSGD,), attributes)(batch_size=4)), []
+    sim = SimpleNamespace(strategy=strategy, samples=np.array([1, 40]), special_cases=set())
+    sim.announce = lambda text, topic: warnings.append(text)
+    task = SimpleNamespace(arguments=SimpleNamespace(job="train"), client=1, steps=3)
+    starting.log_made_steps(sim, task, made)
+    assert (task.steps, task.samples, len(warnings)) == (made, 4 * made, made < 3 and not is_declared)
+    assert sim.special_cases == ({LOWERED_STEPS} if made < 3 and not (is_declared and has_own_step) else set())

@@ -82,7 +82,6 @@ def test_a_task_nothing_happens_to():
 # ---- drop-out ------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("detect", [0.0, 2.0])
 @pytest.mark.parametrize("when", ["before", "during", "after"])
 def test_drop_out_is_heard_of_after_the_detection_time_and_uploads_nothing(when, detect):
@@ -148,7 +147,6 @@ AWAY = [
 ]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("gone", "expected"), AWAY)
 def test_a_paused_task_is_put_off_by_exactly_the_time_away(gone, expected):
     strategy = Diary()
@@ -170,7 +168,6 @@ def test_a_task_can_be_paused_in_every_stage():
     assert times(task) == [2.5, 5.5, 5.5, 12.0]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("gone", "down", "up"), [(1.0, 500_000, 0), (2.0, PROBLEM_BYTES, 0), (4.0, 10**6, 500_000)])
 def test_a_task_still_paused_at_the_end_has_moved_what_it_had_when_its_client_left(gone, down, up):
     run, task = diary(Diary(), Scripted((gone, 0, False)), Faults(on_offline="pause"))
@@ -178,7 +175,6 @@ def test_a_task_still_paused_at_the_end_has_moved_what_it_had_when_its_client_le
     assert (run.summary["down_bytes"], run.summary["up_bytes"]) == (down, up)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("when", ["during", "after"])
 def test_a_pause_puts_off_a_drop_out_too(when):
     strategy = Diary()
@@ -196,7 +192,6 @@ def test_a_deadline_runs_while_a_task_is_paused():
     assert (task.outcome, task.down_bytes, task.up_bytes) == ("late", 500_000, 0)
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("detect", [0.0, 1.25])
 @pytest.mark.parametrize(
@@ -246,7 +241,6 @@ def test_a_client_offline_when_its_task_takes_effect_is_lost_at_once_and_moves_n
     assert times(task) == [None] * 4
 
 
-@pytest.mark.repeats
 def test_presence_at_take_effect_is_what_counts():
     # Presence changes come before timers, and take-effect after both: asked and gone in one instant is gone.
     strategy = Diary(at=1.0)

@@ -154,7 +154,6 @@ def test_picks_of_any_size_follow_the_definition(k: int) -> None:
     fedsim.simulate(Picky(), fedsim.ScheduleOnly(), plain_system(), stop=stop, clients=10_000, cohort=5, eval_every=0)
 
 
-@pytest.mark.repeats
 @given(st.integers(0, 2**32), st.sampled_from(NETWORKS[:4]))
 @settings(max_examples=60, deadline=None)
 def test_bytes_moved_are_those_of_each_phase(seed: int, net: Any) -> None:
@@ -192,7 +191,6 @@ class Listening(FedBuff):
         super().on_reply(fed, reply)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [lambda: Listening(), lambda: FedAvg(round=fedsim.Round(over_selection=1.5))])
 def test_nothing_is_handed_to_the_pool_where_there_is_nothing_to_train(strategy: Any) -> None:
     class Refusing(InlinePool):

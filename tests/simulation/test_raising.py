@@ -39,7 +39,6 @@ def test_the_error_names_strategy_rule_client_task_and_step(rule):
     assert "local step 2)" in said
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Raising, Measured])
 def test_dropped_failures_are_lost_before_the_upload_and_change_nothing_else(rule, tmp_path):
     run = raising(rule, "drop", out=tmp_path / "run")

@@ -27,7 +27,6 @@ def follow(script, rule=None, **more):
     return strategy, run
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(4)
 @pytest.mark.parametrize(("script", "own", "mirrored", "outcomes"), SCRIPTS.values(), ids=SCRIPTS)
 def test_the_last_task_starts_from_what_earlier_ones_have_left(script, own, mirrored, outcomes):
@@ -37,7 +36,6 @@ def test_the_last_task_starts_from_what_earlier_ones_have_left(script, own, mirr
     assert not run.summary.get("warnings")
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["running successor", "waiting successors", "reverse order"])
 def test_a_resumed_run_has_the_waiting_states(name, tmp_path):

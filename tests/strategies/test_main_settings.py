@@ -10,6 +10,7 @@ import torch
 
 from fedsim import ConfigError, ExampleNoise, GaussianNoise, LocalSGD, Reply, Round, Task
 from fedsim.aggregation import Adam
+from fedsim.aggregation.robust import Median
 from fedsim.core.randomness import Randomness
 from fedsim.local_rules import SAM
 from fedsim.strategies.afa import AfaCd, AfaCs
@@ -19,6 +20,7 @@ from fedsim.strategies.fedau import FedAU, KnownProbability
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedcompass import FedCompass
 from fedsim.strategies.scaffold_m import ScaffoldMomentum, ScaffoldMomentumVR
+from fedsim.topology import Star
 
 # The values that are just allowed, and those that are just not.
 POSITIVE = [1e-3, 5], [0, -1, "a"]
@@ -80,6 +82,29 @@ def test_a_setting_is_kept_within_its_range_and_named_outside_of_it(part):
         for value in rejected:
             with pytest.raises(ConfigError, match=f"^{key}="):
                 part(**{key: value})
+
+
+@pytest.mark.parametrize(
+    ("method", "parts"),
+    [
+        (FedAvg, "round server aggregator"),
+        (FedAU, "round server"),
+        (KnownProbability, "round server"),
+        (AfaCd, "server"),
+        (ScaffoldMomentum, "round server"),
+        (ScaffoldMomentumVR, "round"),
+        (FedADMM, "round"),
+        (FedCompass, "server"),
+        (DFedAvg, "topology"),
+    ],
+)
+def test_a_method_uses_the_parts_that_it_gets(method, parts):
+    offered = {"round": Round(sampling="binomial"), "server": Adam(), "aggregator": Median(), "topology": Star()}
+    given = {name: offered[name] for name in parts.split()}
+    made = method(LocalSGD(lr=0.375), **given)
+    assert made.jobs["train"].lr == 0.375
+    assert [type(getattr(made, name)) for name in given] == list(map(type, given.values()))
+    assert "round" not in given or made.sampling == "binomial"
 
 
 ONLINE, STEPS = Round(sampling="online"), LocalSGD(steps=3)
@@ -148,6 +173,13 @@ def federation(*samples, **more):
 def reply(client, *delta):
     task = Task(client, client, "train", None, 0, 1, 0.0)
     return Reply(task, 1.0, 1, {"delta": torch.tensor(delta, dtype=torch.float64)})
+
+
+def test_fedadmm_sends_either_its_model_or_the_codes_of_it():
+    for grid, names in (None, []), (0.5, ["theta"]):
+        method, fed = FedADMM(grid=grid), federation(1)
+        method.start(fed)
+        assert (method.sends_model, list(method.message(fed, None))) == (not names, names)
 
 
 def test_fedadmm_draws_one_to_all_epochs():
