@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -68,37 +68,61 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
     if root.is_file():
         return TableFiles(found, [])
     if root.is_dir():
-        found = _entries(root)
-        inner = [each for each in found if each.is_dir() and not table_kind(each)]
-        deep = [each for each in found if each not in inner]
-        if not any(_part(each.name) == "train" for each in deep if table_kind(each) not in ("", "json", "conll")):
-            deep += [file for each in inner for file in _entries(each)]
-            is_named = any(_part(each.name) == "train" for each in tables_among(deep) if each.parent == root)
-            found = found if is_named else deep
+        found, base = _candidates_in(root), root
+    else:
+        base = Path(os.path.commonpath([each.parent for each in found] or [Path()]))
     tables = tables_among(found)
-    base = root if root.is_dir() else Path(os.path.commonpath([each.parent for each in found] or [Path()]))
     parts = {each: _part(each.name) or _part(each.relative_to(base).parts[0]) for each in tables}
-    train, test = (_preferred([each for each in tables if parts[each] == part]) for part in ("train", "test"))
-    doubtful = []
-    if not train:
-        data = [each for each in tables if not _is_note(each)]
-        named = _named_test(data, base)
-        others = [each for each in data if each not in named]
-        twins = [each for each, twin in zip(named, twins_of(named, others, base), strict=True) if twin is not None]
-        if all_are_clients or not root.is_dir() or twins:
-            train, test = [each for each in data if each not in twins], twins
-            doubtful = [each for each in named if each not in twins]
-    if not train:
-        hint = "; for one file per client set data.client=file" if tables and root.is_dir() else ""
-        raise ConfigError(f"data.path={path}: there is no table in it whose name begins with train{hint}")
-    others = [each for each in found if each not in {*train, *test}]
-    reasons = {"not named train or test": [each for each in others if each in parts and not parts[each]]}
-    reasons["another table is preferred"] = [each for each in others if parts.get(each)]
+    files = TableFiles(_of_part(parts, "train"), _of_part(parts, "test"))
+    if not files.train:
+        files = _paired_by_name(tables, base)
+        may_have_any_names = all_are_clients or not root.is_dir() or files.test
+        if not (files.train and may_have_any_names):
+            hint = "; for one file per client set data.client=file" if tables and root.is_dir() else ""
+            raise ConfigError(f"data.path={path}: there is no table in it whose name begins with train{hint}")
+    used = {*files.train, *files.test}
+    return files._replace(left_out=_describe_left_out([each for each in found if each not in used], parts, base))
+
+
+def _candidates_in(folder: Path) -> list[Path]:
+    """Return the entries of a folder. Unless it has a table for training, subfolders are replaced by their entries."""
+    entries = _entries(folder)
+    subfolders = [each for each in entries if each.is_dir() and not table_kind(each)]
+    files = [each for each in entries if each not in subfolders]
+    if any(_part(each.name) == "train" for each in files if table_kind(each) not in ("", "json", "conll")):
+        return entries
+    files += [file for each in subfolders for file in _entries(each)]
+    if any(_part(each.name) == "train" for each in tables_among(files) if each.parent == folder):
+        return entries
+    return files
+
+
+def _of_part(parts: Mapping[Path, str], part: str) -> list[Path]:
+    """Return the tables for ``train`` or for ``test``: those in ``PREFERRED`` formats, if there are any."""
+    files = [each for each in parts if parts[each] == part]
+    return [each for each in files if _unpacked(each.name.lower()).endswith(PREFERRED)] or files
+
+
+def _paired_by_name(tables: Sequence[Path], base: Path) -> TableFiles:
+    """Return ``north_test.csv`` as a test file if there is ``north.csv``, and all other data as training files."""
+    data = [each for each in tables if not _is_note(each)]
+    named = _named_test(data, base)
+    others = [each for each in data if each not in named]
+    test = [each for each, twin in zip(named, twins_of(named, others, base), strict=True) if twin is not None]
+    train = [each for each in data if each not in test]
+    return TableFiles(train, test, doubtful=[each for each in named if each not in test])
+
+
+def _describe_left_out(unused: Sequence[Path], parts: Mapping[Path, str], base: Path) -> str:
+    """Return a line with the ``unused`` files by reason, given ``train``, ``test`` or nothing for each table."""
+    reasons = {"not named train or test": [each for each in unused if each in parts and not parts[each]]}
+    reasons["another table is preferred"] = [each for each in unused if parts.get(each)]
+    others = [each for each in unused if each not in parts]
     for kind, name in (("json", "JSON"), ("conll", "CoNLL")):
-        reasons[f"{name} beside other tables"] = [e for e in others if e not in parts and table_kind(e) == kind]
-    reasons["no table"] = [each for each in others if not table_kind(each)]
+        reasons[f"{name} beside other tables"] = [each for each in others if table_kind(each) == kind]
+    reasons["no table"] = [each for each in unused if not table_kind(each)]
     lines = [f"{listed(each.relative_to(base) for each in files)} ({why})" for why, files in reasons.items() if files]
-    return TableFiles(train, test, "; ".join(lines), doubtful)
+    return "; ".join(lines)
 
 
 @step
@@ -108,13 +132,20 @@ def tables_among(files: Sequence[Path]) -> list[Path]:
     conll = [each for each in files if table_kind(each) == "conll"]
     if conll and all(_is_note(each) or (table_kind(each) == "json" and not _part(each.name)) for each in tables):
         return conll
+    return _without_descriptions(tables)
+
+
+def _without_descriptions(tables: Sequence[Path]) -> list[Path]:
+    """Leave out the JSON files beside other tables, except a part that these lack: test.jsonl beside train.csv."""
     usual = [each for each in tables if table_kind(each) != "json"]
     lines = [each for each in tables if _unpacked(each.name.lower()).endswith((".jsonl", ".ndjson"))]
     parts = {_part(each.name) for each in usual if not _is_note(each)}
     if not parts:
         return lines or [each for each in tables if table_kind(each) == "json"] or usual
-    named = [each for each in lines if _stem(each).lower() in {"train", "test"} - parts and "" not in parts]
-    return [each for each in tables if each in {*usual, *named}] if named else usual
+    if "" in parts:
+        return usual
+    kept = {*usual, *(each for each in lines if _stem(each).lower() in {"train", "test"} - parts)}
+    return [each for each in tables if each in kept]
 
 
 @step
@@ -165,11 +196,6 @@ def _entries(folder: Path) -> list[Path]:
 
 def _part(name: str) -> str:
     return next((each for each in ("train", "test") if name.lower().startswith(each)), "")
-
-
-def _preferred(files: list[Path]) -> list[Path]:
-    usual = [each for each in files if _unpacked(each.name.lower()).endswith(PREFERRED)]
-    return usual or files
 
 
 def client_names(files: Sequence[Path]) -> list[str]:

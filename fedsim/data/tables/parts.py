@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import filecmp
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from fedsim.core.checks import plain_name
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.batches import LABEL_COLUMNS
 from fedsim.data.summary import counted, listed
-from fedsim.data.tables.folders import client_names, find_files, table_kind, twins_of, without_part
+from fedsim.data.tables.folders import TableFiles, client_names, find_files, table_kind, twins_of, without_part
 from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.reading import read_file
 from fedsim.data.tables.sentences import Sentences
@@ -41,40 +42,59 @@ def read_parts(
     ``sentences`` reads the files if they have words with tags.
     """
     where = f"data.path={Path(path)}"
-    train, test, left_out, doubtful = find_files(path, roles.client == FILE)
-    files = [*train, *test]
+    found = find_files(path, roles.client == FILE)
+    files, count = [*found.train, *found.test], len(found.train)
+    _check_format(form, files)
+    read = partial(
+        read_file if sentences is None else sentences.read,
+        form=form,
+        verbatim=[*verbatim, *as_list(roles.label), *as_list(roles.group)],
+        one_of=LABEL_COLUMNS if roles.label is None else (),
+    )
+    tables = _read_alike(files, read, texts)
+    for table, name in zip(tables, _short_names(files), strict=True):
+        table.files = [name]
+    if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
+        for at, name in enumerate(_site_names(found.train, found.test)):
+            tables[at] = replace(tables[at], frame=tables[at].frame.assign(**{FILE: name}))
+    parts = [joined(where, each) for each in (tables[:count], tables[count:]) if each]
+    _report_files(parts[0], found)
+    return parts
+
+
+def _check_format(form: FileFormat, files: Sequence[Path]) -> None:
+    """Reject a setting that applies to none of the files."""
     for key, kinds in APPLIES_TO.items():
         value = getattr(form, key)
         if value is not getattr(FileFormat, key) and not any(table_kind(each) in kinds for each in files):
             raise ConfigError(f"data.{key}={value}: has no effect with {table_kind(files[0])} files")
-    verbatim = [*verbatim, *as_list(roles.label), *as_list(roles.group)]
-    default = LABEL_COLUMNS if roles.label is None else ()
-    read = read_file if sentences is None else sentences.read
-    tables = [read(each, form, verbatim, texts, one_of=default) for each in files]
+
+
+def _read_alike(files: Sequence[Path], read: Callable[..., Table], texts: Sequence[Any]) -> list[Table]:
+    """Read files so that a column with texts in one of them has texts in all."""
+    tables = [read(each, texts=texts) for each in files]
     # A file in which a column of categories happens to have only numbers has lost their spelling.
     worded = {plain_name(name) for each in tables for name in each.frame.select_dtypes(exclude=["number", "bool"])}
     for at, table in enumerate(tables):
         if mixed := [each for each in table.frame.select_dtypes(["number", "bool"]) if plain_name(each) in worded]:
-            tables[at] = read(files[at], form, verbatim, [*texts, *mixed], one_of=default)
-    for table, name in zip(tables, _short_names(files), strict=True):
-        table.files = [name]
-    if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
-        for at, name in enumerate(_site_names(train, test)):
-            tables[at] = replace(tables[at], frame=tables[at].frame.assign(**{FILE: name}))
-    parts = [joined(where, each) for each in (tables[: len(train)], tables[len(train) :]) if each]
-    if len(files) > 1:
-        names = [each.files[0] for each in tables]
-        tested = f"; for testing {listed(names[len(train) :])}" if test else ""
-        parts[0].notes.insert(0, f"{counted(len(train), 'file')} for training ({listed(names[: len(train)])}){tested}")
-        _warn_of_copies(parts[0], train)
-    for file in doubtful:
-        parts[0].warn(
+            tables[at] = read(files[at], texts=[*texts, *mixed])
+    return tables
+
+
+def _report_files(table: Table, found: TableFiles) -> None:
+    """Note which files are used and which are left out, and warn of those that may be mistakes."""
+    names, count = _short_names([*found.train, *found.test]), len(found.train)
+    if len(names) > 1:
+        tested = f"; for testing {listed(names[count:])}" if found.test else ""
+        table.notes.insert(0, f"{counted(count, 'file')} for training ({listed(names[:count])}){tested}")
+        _warn_of_copies(table, found.train)
+    for file in found.doubtful:
+        table.warn(
             f"{file.name} is named like a test file, but is trained on, because no training file has the rest of its "
             "name; name them like north.csv and north_test.csv"
         )
-    if left_out:
-        parts[0].notes.append(f"left out: {left_out}")
-    return parts
+    if found.left_out:
+        table.notes.append(f"left out: {found.left_out}")
 
 
 def _site_names(train: Sequence[Path], test: Sequence[Path]) -> list[str]:
