@@ -39,6 +39,18 @@ class _Line(NamedTuple):
     """Whether an empty line is above it."""
 
 
+class _Layout(NamedTuple):
+    """How the lines of a file are divided into cells."""
+
+    has_tabs: bool
+    width: int
+    """The most frequent number of cells."""
+    is_regular: bool
+    """Whether four in five lines have this number."""
+    head: list[str]
+    """The first lines with words."""
+
+
 def read_conll(
     where: str, path: Path, form: FileFormat, names: Sequence[str], has_ids: bool
 ) -> tuple[Table, NDArray[np.bool_]] | None:
@@ -54,45 +66,76 @@ def read_conll(
     is_named = table_kind(path) == "conll"
     if not is_named and (table_kind(path) != "csv" or form.separator not in (None, "tab", "space", "\t", " ")):
         return None
+    texts, charset = _read_texts(where, path, form)
+    layout = _layout(texts, form)
+    lines, notes = _lines(texts, layout.has_tabs, layout.width)
+    start = _header_end(lines, form, _plain_names(names))
+    if not is_named and not _looks_like_conll(lines, start, layout, names, has_ids):
+        return None
+    header, body = lines[start - 1].cells if start else None, lines[start:]
+    _check_body(where, body, layout.width)
+    if start > 1:
+        notes.append(f"left out: {counted(start - 1, 'row')} above the header ('{shown(lines[0].cells[0])}')")
+    if charset != "utf-8":
+        notes.append(f"read as {charset}")
+    is_u = layout.width == len(CONLL_U) and all(re.fullmatch(r"\d+([-.]\d+)?", each.cells[0]) for each in body)
+    columns = _columns(where, form.columns or header, names, layout.width, is_u)
+    frame = pd.DataFrame([each.cells for each in body], [each.number for each in body], columns, object)
+    table = Table(where, frame, [path.name], notes=notes)
+    sentences = np.cumsum([each.is_first for each in body])
+    if is_u:
+        sentences = sentences[_keep_words(table, body)]
+    return table, np.diff(sentences, prepend=-1) > 0
+
+
+def _read_texts(where: str, path: Path, form: FileFormat) -> tuple[list[str], str]:
+    """Return the lines of a file, and its character set."""
     try:
         content, charset = read_utf8(where, path, form.charset)
     except (OSError, EOFError, ValueError) as error:
         raise ConfigError(f"{where}: cannot be read ({error_text(error)})") from None
-    texts = re.split(r"\r\n?|\n", content.decode())
+    return re.split(r"\r\n?|\n", content.decode()), charset
+
+
+def _layout(texts: list[str], form: FileFormat) -> _Layout:
     plain = [each for each in texts if each.strip() and not each.startswith(("#", DOCUMENT))]
     has_tabs = form.separator not in ("space", " ") and 2 * sum("\t" in each.strip() for each in plain) > len(plain)
     widths = Counter(len(_cells(each, has_tabs, 0)) for each in plain)
     width, count = max(widths.items(), key=lambda each: each[::-1], default=(0, 0))
-    lines, notes = _lines(texts, has_tabs, width)
-    wanted = {plain_name(each) for each in names if not each.isdecimal()}
-    start = _header_end(lines, form, wanted)
-    header, body = lines[start - 1].cells if start else None, lines[start:]
-    if not is_named:
-        has_sentences = len({each.is_first for each in body[1:]}) == 2 or (has_ids and has_tabs)
-        has_other_header = not start and any(names_in(re.split(r'[,;|"]', each), wanted) for each in plain[:10])
-        if not has_sentences or has_other_header or count < 0.8 * len(plain) or width < len(names) or _is_quoted(lines):
-            return None
+    return _Layout(has_tabs, width, count >= 0.8 * len(plain), plain[:10])
+
+
+def _plain_names(names: Sequence[str]) -> set[str]:
+    """Return the names that a header would have. Numbers are positions of columns."""
+    return {plain_name(each) for each in names if not each.isdecimal()}
+
+
+def _looks_like_conll(lines: list[_Line], start: int, layout: _Layout, names: Sequence[str], has_ids: bool) -> bool:
+    """Return whether a file has sentences with a word in each line, and is no CSV. Its header ends at ``start``."""
+    has_sentences = len({each.is_first for each in lines[start + 1 :]}) == 2 or (has_ids and layout.has_tabs)
+    wanted = _plain_names(names)
+    has_other_header = not start and any(names_in(re.split(r'[,;|"]', each), wanted) for each in layout.head)
+    has_columns = layout.is_regular and layout.width >= len(names)
+    return has_sentences and has_columns and not has_other_header and not _is_quoted(lines)
+
+
+def _check_body(where: str, body: list[_Line], width: int) -> None:
     if not body:
         raise ConfigError(f"{where}: has no rows")
-    if start > 1:
-        notes.append(f"left out: {counted(start - 1, 'row')} above the header ('{shown(lines[0].cells[0])}')")
     if wrong := [each for each in body if len(each.cells) != width]:
         raise ConfigError(
             f"{where}: row {wrong[0].number} has {counted(len(wrong[0].cells), 'cell')}, but most rows have {width}; "
             "give each word a line with all its cells"
         )
-    is_u = width == len(CONLL_U) and all(re.fullmatch(r"\d+([-.]\d+)?", each.cells[0]) for each in body)
-    columns = _columns(where, form.columns or header, names, width, is_u)
-    frame = pd.DataFrame([each.cells for each in body], [each.number for each in body], columns, object)
-    if charset != "utf-8":
-        notes = [*notes, f"read as {charset}"]
-    table = Table(where, frame, [path.name], notes=notes)
-    sentences = np.cumsum([each.is_first for each in body])
-    if is_u and not (is_word := np.array([each.cells[0].isdecimal() for each in body])).all():
+
+
+def _keep_words(table: Table, body: list[_Line]) -> NDArray[np.bool_]:
+    """Remove the rows of CoNLL-U whose ids are like ``1-2`` or ``1.1``, and return which rows are kept."""
+    is_word = np.array([each.cells[0].isdecimal() for each in body])
+    if not is_word.all():
         table.notes.append(f"left out: {counted(int((~is_word).sum()), 'row')} of contractions and empty nodes")
         table.keep(is_word)
-        sentences = sentences[is_word]
-    return table, np.diff(sentences, prepend=-1) > 0
+    return is_word
 
 
 def _cells(text: str, has_tabs: bool, width: int) -> list[str]:

@@ -82,15 +82,24 @@ def _plausibility(lines: list[str], separator: str, form: FileFormat, wanted: Co
     width, count = Counter(map(len, body or header or [[]])).most_common(1)[0]
     is_split = width > 1 and all(len(each) > 1 or is_named for each in header)
     if separator == " ":  # sentences have spaces, too
-        cells = [each for row in body for each in row if each]
-        if not (is_named or 2 * sum(bool(NUMBER.fullmatch(each)) for each in cells) > len(cells)):
+        if not (is_named or _has_mostly_numbers(body)):
             return (False,)
-        is_split = is_split and not any(each.endswith((",", ";", "|")) for row in rows[start:][:1] for each in row)
+        is_split = is_split and not _has_other_separator(rows[start : start + 1])
     is_even = count >= 0.9 * len(body) and all(extent(each) <= width <= len(each) + 1 for each in header)
     if not is_split:
         return is_named, False, separator == ","
     # With decimal commas, "1,5;2,5" splits evenly at commas, too.
     return is_named, is_even, True, separator != " ", -start, separator != ",", width
+
+
+def _has_mostly_numbers(rows: list[Row]) -> bool:
+    cells = [each for row in rows for each in row if each]
+    return 2 * sum(bool(NUMBER.fullmatch(each)) for each in cells) > len(cells)
+
+
+def _has_other_separator(rows: list[Row]) -> bool:
+    """Return whether the spaces at which rows were split only follow their separator, as in ``1, 2``."""
+    return any(each.endswith((",", ";", "|")) for row in rows for each in row)
 
 
 def _regular_columns(content: bytes, offset: int, separator: str, head: list[Row]) -> list[Any] | None:

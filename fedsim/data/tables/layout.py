@@ -68,22 +68,32 @@ def first_data_row(rows: Sequence[Row], form: FileFormat, wanted: Collection[str
     wide = [at for at in filled if extent(rows[at]) >= width - 1 and filled[at] > width / 2]
     named = [at for at in list(filled)[:50] if filled[at] >= min(2, width - 1) and names_in(rows[at], wanted)]
     first = min([*wide[:1], *named[:1]], default=min(filled))
-    # Rows that begin with # may describe the columns, as in cBioPortal's files, and use some of their names.
     below = next((at for at in filled if at >= first and not rows[at][0].startswith("#")), first)
-    if below > first and below in named and not _has_numbers(rows[below]):
-        above, names = ({plain_name(each) for each in rows[at]} & set(wanted) for at in (first, below))
-        if above and (above < names or (above == names and below > first + 1)):
-            return below + 1
+    if below in named and _is_header_below_comments(rows, first, below, wanted):
+        return below + 1
     if first in named and extent(rows[first]) >= width:
         return first + 1
+    return _header_below_title(rows, first, named, wanted) + 1
+
+
+def _is_header_below_comments(rows: Sequence[Row], first: int, below: int, wanted: Collection[str]) -> bool:
+    """Return whether the header is the row ``below`` those that begin with ``#``, and not the ``first`` of these."""
+    # Such rows may describe the columns, as in cBioPortal's files, and use some of their names.
+    if below == first or _has_numbers(rows[below]):
+        return False
+    above, names = ({plain_name(each) for each in rows[at]} & set(wanted) for at in (first, below))
+    return bool(above) and (above < names or (above == names and below > first + 1))
+
+
+def _header_below_title(rows: Sequence[Row], first: int, named: list[int], wanted: Collection[str]) -> int:
+    """Return one of the rows ``named``, which have wanted names, if ``first`` is a title; otherwise ``first``."""
     # A title with commas may be as wide as the header, which then is the row with the wanted names and no numbers.
     later = [at for at in named if first < at <= first + 10 and not _has_numbers(rows[at]) and len(set(rows[at])) > 1]
-    later = [
-        at for at in later if names_in(rows[at], set(wanted) - {"y"}) or _is_above_numbers(rows, at)
-    ]  # y may be yes
+    clear = set(wanted) - {"y"}  # y may be yes
+    later = [at for at in later if names_in(rows[at], clear) or _is_above_numbers(rows, at)]
     if later and (first not in named or extent(rows[later[0]]) > extent(rows[first])):
-        return later[0] + 1
-    return first + 1
+        return later[0]
+    return first
 
 
 def _has_numbers(row: Row) -> bool:

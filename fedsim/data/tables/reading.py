@@ -70,10 +70,9 @@ def read_file(
                 form = replace(form, columns=keys)
             else:
                 cells = (read_sheet if kind == "xlsx" else read_delimited)(where, path, form, wanted)
-            names = Table(where, pd.DataFrame(columns=unique_names(form.columns or cells.header or ())[0]))
-            found = [each for each in one_of if each in names.frame] or [each for each in one_of if names.find(each)]
+            verbatim += _first_column_among(one_of, where, form.columns or cells.header or ())
             table = Table(where, pd.DataFrame(), [path.name], notes=cells.notes)
-            _fill(table, cells, form, [*verbatim, *found[:1]], texts)
+            _fill(table, cells, form, verbatim, texts)
             for name, values in lists.items():
                 table.frame[name] = pd.Series([values[row - 1] for row in table.frame.index], table.frame.index, object)
     except ConfigError:
@@ -86,6 +85,13 @@ def read_file(
     if not len(table):
         raise ConfigError(f"{where}: has no rows")
     return table
+
+
+def _first_column_among(names: Sequence[str], where: str, header: Sequence[str]) -> list[str]:
+    """Return a list with the first of ``names`` that a header has, preferably in exactly this spelling; or none."""
+    lookup = Table(where, pd.DataFrame(columns=unique_names(header)[0]))
+    found = [each for each in names if each in lookup.frame] or [each for each in names if lookup.find(each)]
+    return found[:1]
 
 
 def _read_parquet(where: str, path: Path) -> pd.DataFrame:
@@ -115,22 +121,14 @@ def _fill(table: Table, cells: Cells, form: FileFormat, verbatim: list[Any], tex
     numbers = _drop_empty_rows(columns, len(cells.above) + (cells.header is not None) + 1)
     if not len(numbers):
         return
-    if titles := [row for row in cells.above if extent(row)]:
-        first = " ".join(each.strip() for each in titles[0][: extent(titles[0])])
-        table.notes.append(f"left out: {counted(len(titles), 'row')} above the header ('{shown(first)}')")
+    _note_titles(table, cells)
     named = _named_columns(table, cells, form, numbers)
     columns.clear()
     if not cells.are_records:
         _check_rows(table, named, cells.separator, numbers)
     lookup = Table(table.where, pd.DataFrame(columns=list(named)))
     as_written, as_texts = ({lookup.find(each) for each in names} for names in (verbatim, texts))
-    marks = shown_marks(column for name, column in named.items() if name not in as_written | as_texts)
-    marks = set() if cells.are_records else marks
-    table.decimal = DECIMALS[form.decimal] if form.decimal else next(iter(marks)) if len(marks) == 1 else None
-    if table.decimal is None and not marks and cells.separator == ";":
-        _assume_decimal(table, {name: each for name, each in named.items() if name not in as_written | as_texts})
-    if table.decimal == ",":
-        table.notes.append("numbers have decimal commas")
+    _set_decimal(table, cells, form, {name: each for name, each in named.items() if name not in as_written | as_texts})
     converted, width = {}, len(named)
     table.frame = pd.DataFrame(index=numbers)
     for name in list(named):
@@ -142,6 +140,12 @@ def _fill(table: Table, cells: Cells, form: FileFormat, verbatim: list[Any], tex
         if converted[name].dtype == object:
             _warn_of_joined_rows(table, name, column, cells.separator, width)
     table.frame = pd.DataFrame(converted, copy=False).set_axis(pd.Index(numbers))
+
+
+def _note_titles(table: Table, cells: Cells) -> None:
+    if titles := [row for row in cells.above if extent(row)]:
+        first = " ".join(each.strip() for each in titles[0][: extent(titles[0])])
+        table.notes.append(f"left out: {counted(len(titles), 'row')} above the header ('{shown(first)}')")
 
 
 def _drop_empty_rows(columns: list[Any], first: int) -> NDArray[np.int64]:
@@ -214,6 +218,19 @@ def _warn_of_joined_rows(table: Table, name: str, column: Any, separator: str, w
     if is_joined.any():
         row = table.frame.index[int(is_joined.argmax())]
         table.warn(f"column {shown(name)} seems to hold whole rows in row {row}; check its quotation marks")
+
+
+def _set_decimal(table: Table, cells: Cells, form: FileFormat, named: dict[str, Any]) -> None:
+    """Set the decimal mark of a table: the given one, or the one in the columns that may have numbers."""
+    marks = set() if cells.are_records else shown_marks(named.values())
+    if form.decimal:
+        table.decimal = DECIMALS[form.decimal]
+    elif len(marks) == 1:
+        table.decimal = next(iter(marks))
+    elif not marks and cells.separator == ";":
+        _assume_decimal(table, named)
+    if table.decimal == ",":
+        table.notes.append("numbers have decimal commas")
 
 
 def _assume_decimal(table: Table, named: dict[str, Any]) -> None:
