@@ -47,57 +47,89 @@ def text_dataset(
     Raises:
         ConfigError: if a column does not exist, or has missing values.
     """
-    train, labels = tables[0], _label_columns(tables[0], roles.label, targets)
-    task = task or (task_of(train, as_list(text), next(iter(labels), None)) if targets == "sequence" else "")
-    if task and (len(labels) > 1 or (task != "answers" and len(as_list(text)) > 1)):
-        raise ConfigError(f"{name}: {task} need one column each, not {listed([*as_list(text), *labels])}")
+    train, texts, labels = tables[0], as_list(text), _label_columns(tables[0], roles.label, targets)
     further = dict(further or {})
     context = {key: str(each) for key, each in further.items() if key in CONTEXT}
-    has_chats = task == "chat" or (task == "answers" and are_chats(tables, as_list(text), labels, context))
-    if task in ("", "answers") and not has_chats:
-        for each in as_list(text):
-            if train.holds_lists(each):
-                raise train.error(each, "has lists; name chats by data.messages, or words by data.text with data.tags")
+    if not task and targets == "sequence":
+        task = task_of(train, texts, next(iter(labels), None))
+    _check_single_columns(name, task, texts, labels)
+    chats = _chat_columns(tables, task, texts, labels, context)
     coding = read_survival(tables, labels, roles, encoding) if targets == "survival" else {}
-    chats = ChatColumns(as_list(text), next(iter(labels), None), **context) if has_chats else None
-    parts = [_examples(each, as_list(text), labels, roles, targets, task, each is train, chats) for each in tables]
-    tags = None
-    if task == "tags":
-        known = encoding.label_names if encoding is not None else None
-        tags = number_tags(train, labels[0], [each for part in parts for each in part], known)
+
+    parts = [_examples(each, texts, labels, roles, targets, task, each is train, chats) for each in tables]
+    names = _tag_names(train, labels[0], parts, encoding) if task == "tags" else None
     has_classes = is_column_of_classes(train, labels, targets)
     if has_classes and encoding is None:
         check_classes(train, labels[0], roles, has_test=len(tables) > 1)
-    clients = None
-    if roles.client is not None:
-        _complete_texts(train, roles.client)
-        clients = identifiers(train, roles.client, {"false": 0, "true": 1})[train.texts(roles.client)[1]]
-    _note_left_out(
-        train, [*labels, *as_list(text), *as_list(roles.client), *chain(*map(as_list, further.values()))], task
-    )
+    clients = _clients(train, roles.client)
+    _note_left_out(train, [*labels, *texts, *as_list(roles.client), *chain(*map(as_list, further.values()))], task)
+
     classes = train.texts(labels[0])[1].astype(np.int64) if has_classes else None
     if (split := split_tables(tables, roles, classes)) is None:
-        data = _dataset(parts, text, labels, clients, targets, name, tags)
+        data = _dataset(parts, text, labels, clients, targets, name, names)
         lazy: Any = data.train_x, data.test_x
         split = Split(lazy[0].rows, [lazy[1].rows])
     else:
-        tested = [part[row] for part, rows in zip(parts, split.test, strict=True) for row in rows.tolist()]
         # A class may have no training row, if it only occurs late or at a site that is held out.
-        names = tags if len(tables) > 1 or classes is None else _class_names(name, parts[0])
+        if has_classes and len(tables) == 1:
+            names = _class_names(name, parts[0])
         clients = None if clients is None else clients[split.train]
-        data = _dataset(
-            [[parts[0][row] for row in split.train.tolist()], tested], text, labels, clients, targets, name, names
-        )
-        data = replace(
-            data, test_clients=sites_of_test_rows(tables, roles, split), ties=split.ties, tested=split.tested
-        )
-    data = replace(
-        data, findings=split_findings(tables, roles, split, labels, [str(train.find(each)) for each in as_list(text)])
-    )
-    data = data if encoding is None else data.with_encoding(encoding)
+        data = _dataset(_split_examples(parts, split), text, labels, clients, targets, name, names)
+        test_clients = sites_of_test_rows(tables, roles, split)
+        data = replace(data, test_clients=test_clients, ties=split.ties, tested=split.tested)
+
+    inputs = [str(train.find(each)) for each in texts]
+    data = replace(data, findings=split_findings(tables, roles, split, labels, inputs))
+    if encoding is not None:
+        data = data.with_encoding(encoding)
+    entries = coding | ({"task": task} if task else {}) | further | context
+    return _described(data, tables, labels, entries)
+
+
+def _check_single_columns(name: str, task: str, texts: list[Any], labels: list[Any]) -> None:
+    """Reject several columns for a task that takes one. Only prompts may have several."""
+    if task and (len(labels) > 1 or (task != "answers" and len(texts) > 1)):
+        raise ConfigError(f"{name}: {task} need one column each, not {listed([*texts, *labels])}")
+
+
+def _chat_columns(
+    tables: Sequence[Table], task: str, texts: list[Any], labels: list[Any], context: dict[str, str]
+) -> ChatColumns | None:
+    """Return the columns of chats; None if the rows are no chats, and then only words with tags may be lists."""
+    if task == "chat" or (task == "answers" and are_chats(tables, texts, labels, context)):
+        return ChatColumns(texts, next(iter(labels), None), **context)
+    if task in ("", "answers"):
+        train = tables[0]
+        for each in texts:
+            if train.holds_lists(each):
+                raise train.error(each, "has lists; name chats by data.messages, or words by data.text with data.tags")
+    return None
+
+
+def _tag_names(table: Table, column: Any, parts: list[list[dict[str, Any]]], encoding: Encoding | None) -> Any:
+    """Replace the tags in the examples by numbers, and return their names."""
+    known = encoding.label_names if encoding is not None else None
+    return number_tags(table, column, [each for part in parts for each in part], known)
+
+
+def _clients(table: Table, column: Any) -> Any:
+    """Return the client of each row; None without such a column."""
+    if column is None:
+        return None
+    _complete_texts(table, column)
+    return identifiers(table, column, {"false": 0, "true": 1})[table.texts(column)[1]]
+
+
+def _split_examples(parts: list[list[dict[str, Any]]], split: Split) -> list[list[dict[str, Any]]]:
+    """Return the examples for training and those for testing, given those of each table."""
+    test = [part[row] for part, rows in zip(parts, split.test, strict=True) for row in rows.tolist()]
+    return [[parts[0][row] for row in split.train.tolist()], test]
+
+
+def _described(data: Dataset, tables: Sequence[Table], labels: list[Any], entries: dict[str, Any]) -> Dataset:
+    """Return a data set with the notes of its tables, and with ``entries`` in ``encoding.inputs``."""
     notes = dict.fromkeys(note for each in tables for note in each.notes)
-    entries = reading_entry() | coding | ({"task": task} if task else {}) | further | context
-    return data.described(*notes, label=[str(each) for each in labels], **entries)
+    return data.described(*notes, label=[str(each) for each in labels], **(reading_entry() | entries))
 
 
 def _note_left_out(table: Table, names: list[Any], task: str) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedsim.core.checks import check_choice, plain_name
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
-from fedsim.data.findings import Misfit, MisfitError
+from fedsim.data.findings import Findings, Misfit, MisfitError
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import (
@@ -80,61 +80,53 @@ class Conversion:
         """
         if empty := [each for each in tables if not len(each)]:
             raise ConfigError(f"{empty[0].where}: has no rows")
-        roles, given = self.roles, self.encoding
-        labels = label_columns(tables[0], roles.label)
+        train, roles, given = tables[0], self.roles, self.encoding
+        labels = label_columns(train, roles.label)
+        coding = self._prepare_rows(tables, labels)
+        label_names = None if self.label_names is None else tuple(self.label_names)
+        y, classes, names = table_labels(tables, labels, roles, self.targets, label_names, given)
+        ids, client_names = (None, None) if roles.client is None else table_clients(train, train.require(roles.client))
+
+        split = split_tables(tables, roles, target_kind(self.targets).strata(y[0].numpy()))
+        split = split or self._split(train, labels, y[0])
+        y = [y[0][split.train], torch.cat([each[rows] for each, rows in zip(y, split.test, strict=True)])]
+        ids, test_clients = None if ids is None else ids[split.train], sites_of_test_rows(tables, roles, split)
+
+        for table in tables:
+            admit_lacking_columns(table, labels, roles)
+        inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
+        findings = self._findings(tables, split, labels, inputs)
+        values = _split_values(values, split)
+        ranges = self._ranges(train, inputs, values[0])
+        for table in tables:
+            table.keep(slice(0))
+        x, fitted = self._scaled(inputs, values)
+
+        entries = {key: value for key, value in fitted.inputs.items() if key != READING} | inputs.to_json() | ranges
+        entries |= {"label": [str(each) for each in labels], **reading_entry(), **coding}
+        return {
+            "train_x": x[0], "train_y": y[0], "test_x": x[1], "test_y": y[1], "classes": classes, "name": self.name,
+            "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,
+            "pooled_statistics": self._pooled_statistics(inputs, fitted), "augment": self.augment,
+            "moments": fitted.moments if fitted.scaling == "images" else None, "notes": _notes(tables, inputs),
+            "fitted": replace(fitted, inputs=entries), "test_clients": test_clients, "ties": split.ties,
+            "findings": findings, "tested": split.tested,
+        }  # fmt: skip
+
+    def _prepare_rows(self, tables: Sequence[Table], labels: list[Any]) -> dict[str, Any]:
+        """Check the rows, and remove those that are left out. Return the result of ``read_survival``, if any."""
+        roles = self.roles
         if not roles.skip_unlabelled:
             for table in tables:
                 check_rows(table)  # first, because a row of totals often has no label
-        coding = read_survival(tables, labels, roles, given) if self.targets == "survival" else {}
+        coding = read_survival(tables, labels, roles, self.encoding) if self.targets == "survival" else {}
         for table in tables:
             keep_labelled_rows(table, labels, roles, self.targets)
             if roles.skip_unlabelled:
                 check_rows(table)
             table.excluded = as_list(roles.exclude)
-        train = tables[0]
-        keep_placed_rows(train, roles)
-        label_names = None if self.label_names is None else tuple(self.label_names)
-        y, classes, names = table_labels(tables, labels, roles, self.targets, label_names, given)
-        ids, client_names = (None, None) if roles.client is None else table_clients(train, train.require(roles.client))
-        split = split_tables(tables, roles, target_kind(self.targets).strata(y[0].numpy()))
-        split = split or self._split(train, labels, y[0])
-        y = [y[0][split.train], torch.cat([each[rows] for each, rows in zip(y, split.test, strict=True)])]
-        ids, test_clients = None if ids is None else ids[split.train], sites_of_test_rows(tables, roles, split)
-        for table in tables:
-            admit_lacking_columns(table, labels, roles)
-        inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
-        findings = split_findings(tables, roles, split, labels, [each.name for each in inputs.features])
-        if given is not None:
-            findings = replace(findings, misfits=tuple(each for table in tables for each in table.misfits))
-        values = [
-            [column[split.train] for column in values[0]],
-            [_test_rows(columns, split) for columns in zip(*values, strict=True)],
-        ]
-        time = None if roles.time is None else str(train.find(roles.time))
-        own = {} if given else {RANGES: ranges_of(inputs.features, values[0], time)}
-        for table in tables:
-            table.keep(slice(0))
-        x, fitted = self._scaled(inputs, values)
-        entries = {key: value for key, value in fitted.inputs.items() if key != READING} | inputs.to_json() | own
-        entries |= {"label": [str(each) for each in labels], **reading_entry(), **coding}
-        pooled = {
-            "scaling": fitted.scaling not in ("none", "bytes") and self.mean is None,
-            "categories": any(each.kind == "category" for each in inputs.features),
-            "fill values": any(each.fill is not None for each in inputs.features) and roles.fill != "zero",
-        }
-        notes = [
-            _kinds(inputs.features),
-            *train.notes,
-            *(f"{each} (test rows)" for table in tables[1:] for each in table.notes if each not in train.notes),
-        ]
-        return {
-            "train_x": x[0], "train_y": y[0], "test_x": x[1], "test_y": y[1], "classes": classes, "name": self.name,
-            "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,
-            "pooled_statistics": tuple(key for key, is_pooled in pooled.items() if is_pooled), "augment": self.augment,
-            "moments": fitted.moments if fitted.scaling == "images" else None, "notes": tuple(dict.fromkeys(notes)),
-            "fitted": replace(fitted, inputs=entries), "test_clients": test_clients, "ties": split.ties,
-            "findings": findings, "tested": split.tested,
-        }  # fmt: skip
+        keep_placed_rows(tables[0], roles)
+        return coding
 
     def _split(self, table: Table, labels: list[Any], y: Tensor) -> Split:
         """Split off a fifth of each class."""
@@ -221,29 +213,27 @@ class Conversion:
         taken = {*labels, *(table.require(each) for each in as_list(roles.client))}
         groups = [each for each in map(table.require, as_list(roles.group)) if each not in taken]
         others = [each for each in table.frame.columns if each not in taken]
-        # If an encoding names the inputs, a table need not have the excluded columns, such as another site's ids.
-        named = [each for each in as_list(roles.exclude) if self.encoding is None or table.find(each) is not None]
-        excluded = [table.require(each) if table.find(each) is None else table.find(each) for each in named]
+        excluded = self._excluded_columns(table, taken)
         left_out = {each: _EXCLUDED for each in excluded if each not in taken} | dict.fromkeys(groups, _GROUP)
+        if roles.features is not None:
+            names = [each for each in map(table.require, as_list(roles.features)) if each not in excluded]
+            _check_named_features(table, names, labels, groups)
+            return names, {each: _NOT_NAMED for each in others if each not in names} | left_out
+        left_out |= {each: why for each in others if each not in left_out and (why := names_rows(table, each))}
+        names = [each for each in others if each not in left_out]
+        _check_found_features(table, names, labels)
+        return names, left_out
+
+    def _excluded_columns(self, table: Table, taken: set[Any]) -> list[Any]:
+        """Return the columns ``exclude``, and warn of those that are ``taken`` for labels or clients."""
+        # If an encoding names the inputs, a table need not have the excluded columns, such as another site's ids.
+        named = [each for each in as_list(self.roles.exclude) if self.encoding is None or table.find(each) is not None]
+        excluded = [table.require(each) if table.find(each) is None else table.find(each) for each in named]
         if needless := [each for each in excluded if each in taken]:
             table.warn(
                 f"{table.setting('exclude', needless)} has no effect, because labels and clients are no features"
             )
-        if roles.features is not None:
-            names = [each for each in map(table.require, as_list(roles.features)) if each not in excluded]
-            if in_both := [each for each in names if each in labels]:
-                raise table.error(in_both[0], "is the label, so leave it out of the features")
-            if in_both := [each for each in names if each in groups]:
-                raise table.error(in_both[0], "is the group, so leave it out of the features")
-            return names, {each: _NOT_NAMED for each in others if each not in names} | left_out
-        left_out |= {each: why for each in others if each not in left_out and (why := names_rows(table, each))}
-        names = [each for each in others if each not in left_out]
-        for name in names:
-            warn_of_counter(table, name)
-            for label in labels:
-                if plain_name(name) in (plain_name(label), plain_name(f"{label}.1")):
-                    _check_twin(table, name, label)
-        return names, left_out
+        return excluded
 
     def _note_filled(self, tables: Sequence[Table], features: Sequence[Feature], markers: Sequence[str]) -> None:
         filled: dict[str, int] = {}
@@ -256,6 +246,19 @@ class Conversion:
         if names := [f"{shown(name)} ({count:,})" for name, count in filled.items() if count]:
             value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill or 'saved value'} of the training rows"
             tables[0].notes.append(f"missing values filled with {value}: {listed(names, 20)}")
+
+    def _findings(self, tables: Sequence[Table], split: Split, labels: list[Any], inputs: TableInputs) -> Findings:
+        findings = split_findings(tables, self.roles, split, labels, [each.name for each in inputs.features])
+        if self.encoding is None:
+            return findings
+        return replace(findings, misfits=tuple(each for table in tables for each in table.misfits))
+
+    def _ranges(self, train: Table, inputs: TableInputs, values: list[NDArray[Any]]) -> dict[str, Any]:
+        """Return the entry of ``Encoding.inputs`` with the ranges of the features; a given encoding keeps its own."""
+        if self.encoding is not None:
+            return {}
+        time = None if self.roles.time is None else str(train.find(self.roles.time))
+        return {RANGES: ranges_of(inputs.features, values, time)}
 
     def _scaled(self, inputs: TableInputs, values: list[list[NDArray[Any]]]) -> tuple[list[Tensor], Encoding]:
         """Return the inputs for training and for testing, and an encoding with their scaling."""
@@ -280,6 +283,20 @@ class Conversion:
             )
             del train  # twice as large as the standardised inputs
         return [inputs.encoded(name, each, fitted) for each in values], fitted
+
+    def _pooled_statistics(self, inputs: TableInputs, fitted: Encoding) -> tuple[str, ...]:
+        pooled = {
+            "scaling": fitted.scaling not in ("none", "bytes") and self.mean is None,
+            "categories": any(each.kind == "category" for each in inputs.features),
+            "fill values": any(each.fill is not None for each in inputs.features) and self.roles.fill != "zero",
+        }
+        return tuple(key for key, is_pooled in pooled.items() if is_pooled)
+
+
+def _split_values(values: list[list[NDArray[Any]]], split: Split) -> list[list[NDArray[Any]]]:
+    """Return the columns of the training rows and those of the test rows, given those of each table."""
+    train = [column[split.train] for column in values[0]]
+    return [train, [_test_rows(columns, split) for columns in zip(*values, strict=True)]]
 
 
 def _test_rows(columns: Sequence[NDArray[Any]], split: Split) -> NDArray[Any]:
@@ -320,6 +337,22 @@ def _with_all_columns(
     return combined
 
 
+def _check_named_features(table: Table, names: list[Any], labels: list[Any], groups: list[Any]) -> None:
+    if in_both := [each for each in names if each in labels]:
+        raise table.error(in_both[0], "is the label, so leave it out of the features")
+    if in_both := [each for each in names if each in groups]:
+        raise table.error(in_both[0], "is the group, so leave it out of the features")
+
+
+def _check_found_features(table: Table, names: list[Any], labels: list[Any]) -> None:
+    """Report features that the user has not named, and that may number the rows or repeat a label."""
+    for name in names:
+        warn_of_counter(table, name)
+        for label in labels:
+            if plain_name(name) in (plain_name(label), plain_name(f"{label}.1")):
+                _check_twin(table, name, label)
+
+
 def _check_twin(table: Table, name: Any, label: Any) -> None:
     """Reject a feature that repeats the label under its name; warn if only the name is the same."""
     if table.holds_lists(name) or table.holds_lists(label):
@@ -333,6 +366,12 @@ def _note_left_out(table: Table, reasons: dict[Any, str]) -> None:
     groups = {why: [name for name in reasons if reasons[name] == why] for why in dict.fromkeys(reasons.values())}
     if groups:
         table.notes.append("left out: " + "; ".join(f"{listed(names, None)} ({why})" for why, names in groups.items()))
+
+
+def _notes(tables: Sequence[Table], inputs: TableInputs) -> tuple[str, ...]:
+    train = tables[0]
+    of_test = [f"{each} (test rows)" for table in tables[1:] for each in table.notes if each not in train.notes]
+    return tuple(dict.fromkeys([_kinds(inputs.features), *train.notes, *of_test]))
 
 
 def _kinds(features: Sequence[Feature]) -> str:

@@ -105,6 +105,11 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
         return "date" if column.dtype.kind in "mM" else "number"
     if table.holds_lists(name):
         return "list"
+    return _kind_of_texts(table, name, roles)
+
+
+def _kind_of_texts(table: Table, name: Any, roles: ColumnRoles) -> str:
+    """Return whether a column of texts holds dates, numbers or categories."""
     texts, codes = table.texts(name)
     stripped = pd.Series([each.strip() for each in texts], dtype=object)
     is_known = ~stripped.isin([*GAPS, *roles.markers]).to_numpy()
@@ -114,9 +119,7 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
     counts = np.bincount(codes, minlength=len(texts))[is_known][: len(known)]
     if holds_dates(table, name, is_known):
         return "date"
-    symbols = SYMBOLS if len(known) <= FEW else re.compile(f"{SYMBOLS.pattern}|{NEGATIVE}")
-    numeric = is_number(pa.array([symbols.sub("", each) if len(each) < 99 else "" for each in known], pa.string()))
-    numeric |= is_number(pa.array([each[:99] for each in known], pa.string()))
+    numeric = _are_numbers(known)
     marked = np.bincount(codes)[~is_known & ~stripped.isin([*MISSING, *roles.markers]).to_numpy()].sum()
     if numeric.all() and len(known) <= FEW and marked >= counts.sum() and roles.fill is None:
         table.warn(
@@ -136,6 +139,13 @@ def _kind(table: Table, name: Any, roles: ColumnRoles) -> str:
             f"2024-12-31, or confirm it by {table.setting('categories', [name])}"
         )
     return "number" if _has_units(table, name, known) else "category"
+
+
+def _are_numbers(texts: list[str]) -> NDArray[np.bool_]:
+    """Return which texts are numbers, also with signs such as ``%`` and ``$``."""
+    symbols = SYMBOLS if len(texts) <= FEW else re.compile(f"{SYMBOLS.pattern}|{NEGATIVE}")
+    numeric = is_number(pa.array([symbols.sub("", each) if len(each) < 99 else "" for each in texts], pa.string()))
+    return numeric | is_number(pa.array([each[:99] for each in texts], pa.string()))
 
 
 def _has_units(table: Table, name: Any, known: list[str]) -> bool:

@@ -71,22 +71,26 @@ def check_rows(table: Table) -> None:
     """Reject a header among the rows, and a row of totals. Warn of a row that may be one."""
     names = [each for each in table.frame.columns.drop_duplicates(keep=False) if each not in table.lacking]
     worded = [each for each in names if _has_texts(table.frame[each])]
-    is_header = np.ones(len(table), dtype=bool)
+    _check_repeated_header(table, names, worded)
+    _check_totals(table, names, worded)
+
+
+def _check_repeated_header(table: Table, names: list[Any], worded: list[Any]) -> None:
+    """Reject a row with the ``names`` of the columns. All columns then have texts, and so are ``worded``."""
     titled = [each for each in names if not UNNAMED.fullmatch(plain_name(each))]
     if len(titled) > 1 and set(titled) <= set(worded):
+        is_header = np.ones(len(table), dtype=bool)
         for name in titled[:5]:
             is_header &= _rows_with(table, name, re.compile(re.escape(plain_name(name))))
         if is_header.any():
             raise ConfigError(f"{table.where}: {table.place(is_header)} repeats the header; delete it")
+
+
+def _check_totals(table: Table, names: list[Any], worded: list[Any]) -> None:
+    """Look for totals in the last row of each file, and in rows with a word such as ``Total``."""
     numeric = [each for each in names if table.frame[each].dtype.kind in "fiu"][:30]
     ends = [len(table) - 1] if table.file_of_row is None else np.flatnonzero(np.diff(table.file_of_row, append=-1))
-    words = {}
-    for name in worded[:3]:
-        rows = np.flatnonzero(_rows_with(table, name, TOTAL))
-        if len(rows) == 1:
-            words[int(rows[0])] = name
-        elif len(rows) and "total" in (word := shown(table.frame[name].iloc[rows[0]])).lower():
-            table.warn(f"{len(rows):,} rows with '{word}' are used as examples, first {table.place(int(rows[0]))}")
+    words = _words_for_totals(table, worded[:3])
     for row in sorted({*map(int, ends), *words})[-100:]:
         sums = _sums(table, numeric, row)
         if row in words and (sums or _has_own_gap(table, worded, row)):
@@ -96,6 +100,18 @@ def check_rows(table: Table) -> None:
             )
         if sums > len(numeric) / 2 or (row in words and row in ends):
             table.warn(f"{table.place(row)} seems to hold totals, and is used as an example; if so, delete it")
+
+
+def _words_for_totals(table: Table, names: list[Any]) -> dict[int, Any]:
+    """Return the columns in which one row has a word such as ``Total``, by this row. Warn of several such rows."""
+    words = {}
+    for name in names:
+        rows = np.flatnonzero(_rows_with(table, name, TOTAL))
+        if len(rows) == 1:
+            words[int(rows[0])] = name
+        elif len(rows) and "total" in (word := shown(table.frame[name].iloc[rows[0]])).lower():
+            table.warn(f"{len(rows):,} rows with '{word}' are used as examples, first {table.place(int(rows[0]))}")
+    return words
 
 
 def _has_texts(column: pd.Series[Any]) -> bool:

@@ -98,28 +98,42 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
     ties = _ties(table, groups, roles) if groups or roles.time is not None else None
     is_held = _held_out_sites(table, roles)
     if given or is_held.any() or roles.folds is not None:
-        is_kept = ~is_held
-        if groups and is_held.any():
-            is_kept &= ~np.isin(groups[0], groups[0][is_held])
-            _report_shared_groups(table, roles, int((~is_held).sum()), int(is_kept.sum()))
-        train, test = np.flatnonzero(is_kept), np.flatnonzero(is_held)
+        train, test = _without_held_sites(table, roles, groups, is_held), np.flatnonzero(is_held)
         if roles.folds is not None:
             train, of_fold = fold_rows(table, roles, train, groups[0] if groups else None, classes)
             test = np.union1d(test, of_fold)
     elif ties is None and roles.test_share in (None, TEST_SHARE):
         return None
     else:
-        sites = None if roles.client is None else table.texts(roles.client)[1].astype(np.int64)
-        units = ties or Ties(np.arange(len(table)))
-        train, test = units.split(roles.test_share or TEST_SHARE, Randomness(0)("official split"), sites, classes)
-        if not len(test):
-            raise ConfigError(f"{table.where}: cannot be split into training and test rows: {units.too_few}")
-        table.notes += [_described(table, roles, ties, train, test)] if ties else []
-        if sites is not None and len(untrained := np.setdiff1d(sites, sites[train])):
-            names = listed(table.texts(roles.client)[0][each] for each in untrained)
-            table.warn(f"the split leaves no training row for {names}")
+        train, test = _split_off_share(table, roles, ties, classes)
     rows = [test, *given]
     return Split(train, rows, None if ties is None else ties.of(train), describe_tested(roles, groups, rows))
+
+
+def _without_held_sites(table: Table, roles: ColumnRoles, groups: Sequence[Indices], is_held: Mask) -> Indices:
+    """Return the rows that are neither of a held-out site, nor of a group that such a site has."""
+    is_kept = ~is_held
+    if groups and is_held.any():
+        is_kept &= ~np.isin(groups[0], groups[0][is_held])
+        _report_shared_groups(table, roles, int((~is_held).sum()), int(is_kept.sum()))
+    return np.flatnonzero(is_kept)
+
+
+def _split_off_share(
+    table: Table, roles: ColumnRoles, ties: Ties | None, classes: Indices | None
+) -> tuple[Indices, Indices]:
+    """Return the training rows, and the ``test_share`` of the rows or groups that is for testing."""
+    sites = None if roles.client is None else table.texts(roles.client)[1].astype(np.int64)
+    units = ties or Ties(np.arange(len(table)))
+    train, test = units.split(roles.test_share or TEST_SHARE, Randomness(0)("official split"), sites, classes)
+    if not len(test):
+        raise ConfigError(f"{table.where}: cannot be split into training and test rows: {units.too_few}")
+    if ties:
+        table.notes.append(_described(table, roles, ties, train, test))
+    if sites is not None and len(untrained := np.setdiff1d(sites, sites[train])):
+        names = listed(table.texts(roles.client)[0][each] for each in untrained)
+        table.warn(f"the split leaves no training row for {names}")
+    return train, test
 
 
 def _described(table: Table, roles: ColumnRoles, ties: Ties, train: Indices, test: Indices) -> str:
@@ -269,29 +283,11 @@ def split_findings(
 
     ``labels`` and ``inputs`` are the columns of the labels and of the model's inputs.
     """
-    table, lines, group = tables[0], [], None
-    lacking = [each for each in (*as_list(roles.group), *as_list(roles.time)) if not _has(tables[-1], each)]
-    if lacking:
-        lines.append(f"the test rows have no column {listed(lacking)}, so it is not checked against the training rows")
-    groups = _groups(tables, roles) if len(tables) > 1 else []
-    if len(groups) > 1 and (count := int(np.isin(groups[1], groups[0][split.train]).sum())):
-        lines.append(
-            f"{count:,} of {len(tables[1]):,} test rows have a {listed(as_list(roles.group))} that training rows "
-            "have, too; the given test rows are used as they are, so move these groups to one side"
-        )
-    has_times = len(tables) > 1 and roles.time is not None and _has(tables[1], roles.time)
-    times = _times(tables, roles) if has_times else None
-    if times is not None and (count := int((times[len(table) :] <= times[split.train].max()).sum())):
-        lines.append(
-            f"{count:,} of {len(tables[1]):,} test rows are not later than all training rows in "
-            f"{shown(roles.time)}; the given test rows are used as they are"
-        )
+    table, lines, group = tables[0], _leaks_in_test_table(tables, roles, split), None
     if split.ties is not None and len(tables) == 1 and not as_list(roles.hold_out):
         lines += _lopsided(table, roles, split)
     used = set(inputs)
-    taken = {*labels, *map(table.find, [*as_list(roles.client), *as_list(roles.time)])}
-    others: list[Any] = [] if as_list(roles.group) else list(table.frame.columns.drop_duplicates(keep=False))
-    for name in sorted((each for each in others if each not in taken), key=lambda each: not _names_person(each)):
+    for name in _possible_groups(table, roles, labels):
         if count := _shared_ids(tables, name, split, str(name) in used, roles.markers):
             group = group or str(name)
             lines.append(
@@ -305,6 +301,39 @@ def split_findings(
         is_filled=roles.fill is not None,
         codes_in_ids=_codes_in(table, [*as_list(roles.group), *as_list(roles.time), *as_list(group)]),
     )  # fmt: skip
+
+
+def _leaks_in_test_table(tables: Sequence[Table], roles: ColumnRoles, split: Split) -> list[str]:
+    """Return sentences about given test rows that break the settings ``group`` and ``time``, or lack these columns."""
+    lines = []
+    lacking = [each for each in (*as_list(roles.group), *as_list(roles.time)) if not _has(tables[-1], each)]
+    if lacking:
+        lines.append(f"the test rows have no column {listed(lacking)}, so it is not checked against the training rows")
+    if len(tables) == 1:
+        return lines
+    groups = _groups(tables, roles)
+    if len(groups) > 1 and (count := int(np.isin(groups[1], groups[0][split.train]).sum())):
+        lines.append(
+            f"{count:,} of {len(tables[1]):,} test rows have a {listed(as_list(roles.group))} that training rows "
+            "have, too; the given test rows are used as they are, so move these groups to one side"
+        )
+    if roles.time is not None and _has(tables[1], roles.time):
+        times = _times(tables, roles)
+        if count := int((times[len(tables[0]) :] <= times[split.train].max()).sum()):
+            lines.append(
+                f"{count:,} of {len(tables[1]):,} test rows are not later than all training rows in "
+                f"{shown(roles.time)}; the given test rows are used as they are"
+            )
+    return lines
+
+
+def _possible_groups(table: Table, roles: ColumnRoles, labels: Sequence[Any]) -> list[Any]:
+    """Return the columns that could be the setting ``group``, those of persons first; none if it is given."""
+    if as_list(roles.group):
+        return []
+    taken = {*labels, *map(table.find, [*as_list(roles.client), *as_list(roles.time)])}
+    others = [each for each in table.frame.columns.drop_duplicates(keep=False) if each not in taken]
+    return sorted(others, key=lambda each: not _names_person(each))
 
 
 def _codes_in(table: Table, names: Sequence[Any]) -> tuple[tuple[int, str], ...]:

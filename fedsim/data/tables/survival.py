@@ -128,23 +128,38 @@ def _coded_events(
     """Return the events, and their code. Each file may have its own: 1 beside 0, or as in R 2 beside 1."""
     train, found = tables[0], sorted(set().union(*values) - {""})
     codes = [np.array([_MEANINGS.get(text, text) for text in each], dtype=object) for each in values]
-    files = [each[rows] for table, each in zip(tables, codes, strict=True) for rows in table.rows_by_file()]
-    kinds = {"".join(sorted(set(each))) if set(each) <= {"", "0", "1", "2"} else "other" for each in files} - {""}
-    is_mixed = "12" in kinds and "01" in kinds and kinds <= {"0", "01", "12"}
-    remedy = f"name those that are events by {train.setting('event_value', 'VALUE')}, and all others are censored"
-    has_twos = "2" in found
-    if "other" in kinds or (has_twos and not is_mixed and not kinds <= {"1", "2", "12"}):
+    codings = _codings(tables, codes)
+    is_mixed = "12" in codings and "01" in codings and codings <= {"0", "01", "12"}
+    _check_coding(train, name, found, codings, is_mixed)
+    is_saved_as_two = given is not None and given.inputs.get(EVENT_CODE) == 2
+    code = 2 if "2" in found or (found == ["1"] and is_saved_as_two) else 1
+    return [_events(table, each, code, is_mixed) for table, each in zip(tables, codes, strict=True)], code
+
+
+def _codings(tables: Sequence[Table], codes: list[NDArray[Any]]) -> set[str]:
+    """Return the codes that occur in each file, such as ``01`` or ``12``; ``other`` for a file with other values."""
+    files = [set(each[rows]) for table, each in zip(tables, codes, strict=True) for rows in table.rows_by_file()]
+    return {"".join(sorted(each)) if each <= {"", "0", "1", "2"} else "other" for each in files} - {""}
+
+
+def _check_coding(table: Table, name: Any, found: list[str], codings: set[str], is_mixed: bool) -> None:
+    """Reject values that do not say which rows are events, and warn of those that may be misread."""
+    remedy = f"name those that are events by {table.setting('event_value', 'VALUE')}, and all others are censored"
+    if "other" in codings or ("2" in found and not is_mixed and not codings <= {"1", "2", "12"}):
         if len(found) > 10:
-            raise train.error(name, f"has {len(found):,} different values, but must say whether the event was seen")
-        raise train.error(name, f"has the values {listed(found, 10)}; {remedy}")
+            raise table.error(name, f"has {len(found):,} different values, but must say whether the event was seen")
+        raise table.error(name, f"has the values {listed(found, 10)}; {remedy}")
     if is_mixed:
-        train.warn(f"column {shown(name)} is 0 or 1 in some files and 1 or 2 in others; the larger one is the event")
+        table.warn(f"column {shown(name)} is 0 or 1 in some files and 1 or 2 in others; the larger one is the event")
     elif re.search("cens|cnsr", plain_name(name)) and "censored" not in found:
-        train.warn(f"column {shown(name)} may say which rows are censored, but is read as the event; if so, {remedy}")
-    saved = 2 if given is not None and given.inputs.get(EVENT_CODE) == 2 else 1
-    code = 2 if has_twos else saved if found == ["1"] else 1
-    events = [np.where(each == "", np.nan, 0.0) for each in codes]
-    for table, own, column in zip(tables, codes, events, strict=True):
-        for rows in table.rows_by_file():
-            column[rows] += own[rows] == (max(own[rows]) if is_mixed and set(own[rows]) - {"", "0"} else str(code))
-    return events, code
+        table.warn(f"column {shown(name)} may say which rows are censored, but is read as the event; if so, {remedy}")
+
+
+def _events(table: Table, codes: NDArray[Any], code: int, is_mixed: bool) -> NDArray[np.float64]:
+    """Return 1 for the rows with ``code``, or if codings are mixed, with the largest of their file; NaN for gaps."""
+    events = np.where(codes == "", np.nan, 0.0)
+    for rows in table.rows_by_file():
+        own = codes[rows]
+        event = max(own) if is_mixed and set(own) - {"", "0"} else str(code)
+        events[rows] += own == event
+    return events

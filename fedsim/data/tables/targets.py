@@ -118,26 +118,31 @@ def table_labels(
         return labels_and_classes(where, targets, y[0], y[1] if y[1:] else None, label_names, given)
     if given is None and label_names is None:
         check_classes(train, name, roles, has_test=len(tables) > 1)
-    known = given.known_labels if given else label_names
-    spellings = {str(each).lower(): each for each in reversed([*(known or ()), *train.texts(name)[0]])}
-    if known is not None and not any(isinstance(each, str) for each in known):
-        spellings = {"false": 0, "true": 1}
+    spellings = _spellings(train, name, given.known_labels if given else label_names)
     distinct = [identifiers(each, name, spellings) for each in tables]
     try:
         labels, classes, found = labels_and_classes(
             where, targets, distinct[0], (*distinct, None)[1], label_names, given
         )
     except ConfigError as error:
-        if len(tables) > 1 and len(distinct[0]) > 100 and is_number(pa.array(train.texts(name)[0])).all():
-            raise train.error(
-                name, f"has {len(distinct[0]):,} numbers, and the test rows others; {REGRESSION}"
-            ) from None
-        raise MisfitError.of("class", name, str(error)) from None
-    return (
-        [y[torch.from_numpy(each.texts(name)[1]).long()] for y, each in zip(labels, tables, strict=True)],
-        classes,
-        found,
-    )
+        raise _error_of_classes(tables, name, len(distinct[0]), error) from None
+    by_row = [y[torch.from_numpy(each.texts(name)[1]).long()] for y, each in zip(labels, tables, strict=True)]
+    return by_row, classes, found
+
+
+def _spellings(table: Table, name: Any, known: Any) -> dict[str, Any]:
+    """Return the ``truths`` for :func:`identifiers`: as in the ``known`` labels, or else as first in the column."""
+    if known is not None and not any(isinstance(each, str) for each in known):
+        return {"false": 0, "true": 1}
+    return {str(each).lower(): each for each in reversed([*(known or ()), *table.texts(name)[0]])}
+
+
+def _error_of_classes(tables: Sequence[Table], name: Any, count: int, error: ConfigError) -> ConfigError:
+    """Return the error for a column whose ``count`` different labels cannot be numbered as classes."""
+    train = tables[0]
+    if len(tables) > 1 and count > 100 and is_number(pa.array(train.texts(name)[0])).all():
+        return train.error(name, f"has {count:,} numbers, and the test rows others; {REGRESSION}")
+    return MisfitError.of("class", name, str(error))
 
 
 def identifiers(table: Table, name: Any, truths: dict[str, Any]) -> NDArray[Any]:
@@ -171,17 +176,8 @@ def check_classes(table: Table, name: Any, roles: ColumnRoles, has_test: bool) -
     texts, codes = table.texts(name)
     is_chosen = name in [table.find(each) for each in as_list(roles.categories)]
     counts, numeric = np.bincount(codes), is_number(pa.array(texts, pa.large_string()))
-    fractions = [
-        each
-        for each, number in zip(texts, numeric, strict=True)
-        if number and re.search(r"[.,]\d*[1-9]\d*$|[eE]-", each)
-    ]
-    confirm = f"if they are classes, set {table.setting('categories', [name])}"
-    if numeric.all() and fractions and not is_chosen:
-        text = f"has labels that are not whole, such as {fractions[0]}; {REGRESSION}; {confirm}"
-        if len(texts) > min(20, len(table) / 5):
-            raise table.error(name, text)
-        table.warn(f"column {shown(name)} {text}")
+    if numeric.all() and not is_chosen:
+        _check_whole(table, name)
     if counts.max() < 5 and not has_test and len(texts) > 20:
         hint = REGRESSION if numeric.all() else "is it the label?"
         raise table.error(
@@ -191,10 +187,28 @@ def check_classes(table: Table, name: Any, roles: ColumnRoles, has_test: bool) -
         table.warn(f"column {shown(name)} has {len(texts):,} different numbers, each of which is a class; {REGRESSION}")
     if not _are_truths(texts):
         warn_of_spellings(table, name, texts, "classes")
+    if not is_chosen:
+        _warn_of_strays(table, name, counts, numeric)
+
+
+def _check_whole(table: Table, name: Any) -> None:
+    """Reject a column of many different numbers that are not all whole; warn if they are few."""
+    texts = table.texts(name)[0]
+    if fractions := [each for each in texts if re.search(r"[.,]\d*[1-9]\d*$|[eE]-", each)]:
+        confirm = f"if they are classes, set {table.setting('categories', [name])}"
+        text = f"has labels that are not whole, such as {fractions[0]}; {REGRESSION}; {confirm}"
+        if len(texts) > min(20, len(table) / 5):
+            raise table.error(name, text)
+        table.warn(f"column {shown(name)} {text}")
+
+
+def _warn_of_strays(table: Table, name: Any, counts: NDArray[np.int64], numeric: NDArray[np.bool_]) -> None:
+    """Warn of labels that are gaps, rare, or words among numbers. The arrays have an entry for each different label."""
+    texts, codes = table.texts(name)
     is_stray = np.array([each in GAPS for each in texts]) | ((counts <= 2) & (np.median(counts) >= 8))
     if numeric.sum() > 2 * (~numeric).sum():
         is_stray |= ~numeric
-    if is_stray.any() and not is_chosen:
+    if is_stray.any():
         strays = [f"'{shown(texts[at])}' ({counted(int(counts[at]), 'row')})" for at in np.flatnonzero(is_stray)]
         table.warn(
             f"column {shown(name)} has the stray labels {listed(strays)}, first in "
