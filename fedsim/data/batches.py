@@ -159,20 +159,28 @@ def stacked(values: list[Any], padding: int | None) -> Any:
         arrays = [np.asarray(each) for each in values]
         if any(each.dtype.kind not in "fiub" for each in arrays):
             return values
-        # An empty list has the dtype float64, which would make floats of all tokens.
-        dtype = np.result_type(*{each.dtype for each in arrays if each.size} or {np.dtype(np.int64)})
-        arrays = [each.astype(dtype, copy=False) for each in arrays]
-        values = [
-            torch.tensor(each) if dtype.kind == "b" else _as_numbers("an example", each).reshape(each.shape)
-            for each in arrays
-        ]
+        values = _of_one_dtype(arrays)
     if all(each.shape == values[0].shape for each in values):
         return torch.stack(values)
-    if padding is None or len({each.ndim for each in values}) > 1:
-        shapes = sorted({tuple(each.shape) for each in values})
+    return _padded(values, padding)
+
+
+def _of_one_dtype(arrays: list[Any]) -> list[Tensor]:
+    # An empty list has the dtype float64, which would make floats of all tokens.
+    dtype = np.result_type(*{each.dtype for each in arrays if each.size} or {np.dtype(np.int64)})
+    arrays = [each.astype(dtype, copy=False) for each in arrays]
+    if dtype.kind == "b":
+        return [torch.tensor(each) for each in arrays]
+    return [_as_numbers("an example", each).reshape(each.shape) for each in arrays]
+
+
+def _padded(tensors: list[Tensor], padding: int | None) -> Tensor:
+    """Stack tensors of different shapes, as :func:`stacked` describes."""
+    if padding is None or len({each.ndim for each in tensors}) > 1:
+        shapes = sorted({tuple(each.shape) for each in tensors})
         raise ConfigError(f"examples have the shapes {list(shapes[0])} and {list(shapes[-1])}; bring them to one")
-    shape = [max(sizes) for sizes in zip(*(each.shape for each in values), strict=True)]
-    batch = values[0].new_full((len(values), *shape), padding, dtype=torch.int64 if padding < 0 else None)
-    for row, each in zip(batch, values, strict=True):
+    shape = [max(sizes) for sizes in zip(*(each.shape for each in tensors), strict=True)]
+    batch = tensors[0].new_full((len(tensors), *shape), padding, dtype=torch.int64 if padding < 0 else None)
+    for row, each in zip(batch, tensors, strict=True):
         row[tuple(slice(size) for size in each.shape)] = each
     return batch

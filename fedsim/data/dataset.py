@@ -6,25 +6,32 @@ Its constructor rejects wrong shapes, labels and values before training starts.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import check_choice, check_int, suggest, without_omegaconf
+from fedsim.core.checks import check_choice, check_int, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.data.arrays import as_inputs
-from fedsim.data.assignment import assign_test, assign_training, check_test_clients, has_indices, known_test_clients
+from fedsim.data.assignment import (
+    Assignment,
+    assign_test,
+    assign_training,
+    check_test_clients,
+    has_indices,
+    known_test_clients,
+)
 from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS
 from fedsim.data.client_sets import has_data_sets, joined, joined_test, suggesting_clients
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
-from fedsim.data.examples import Collate, Examples, as_features, is_indexable
+from fedsim.data.examples import Collate, Examples, as_features
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
 from fedsim.data.hashing import content_sha256, unordered_sha256
@@ -50,11 +57,13 @@ from fedsim.data.targets import labels_and_classes, split_rows
 from fedsim.data.user_sets import (
     NoTensorError,
     as_label_names,
-    check_repeats,
     class_names_of,
+    column_arrays,
+    feature_columns,
+    huggingface_parts,
+    indexable_parts,
     inputs_and_labels,
     label_column,
-    of_one_shape,
 )
 
 if TYPE_CHECKING:
@@ -272,32 +281,24 @@ class Dataset:
         labels, classes, names = labels_and_classes(name, targets, y_train, y_test, label_names, encoding)
         check_test_clients(name, test_clients, clients is not None, x_test is not None)
         assigned = assign_training(name, clients, len(inputs[0]), x_test is not None, merge)
-        rows, ids, client_names, notes = assigned
-        for key, kind, values in (("y_train", "labels", labels[0]), ("clients", "ids", ids if rows is None else None)):
-            if values is not None and len(values) != len(inputs[0]):
-                raise ConfigError(f"{name}: x_train holds {len(inputs[0])} examples, {key} {len(values)} {kind}")
+        _check_counts(name, len(inputs[0]), labels[0], assigned)
         of_test, tested = assign_test(name, test_clients, len(inputs[-1]))
         if of_test.rows is not None and len(labels[1]) != len(inputs[1]):
             raise ConfigError(f"{name}: x_test holds {len(inputs[1])} examples, y_test {len(labels[1])} labels")
-        examples = None
+        wanted, examples = _Scaling(scaling, mean, std, given), None
         if has_indices(clients, len(inputs[0])):  # the partition may select and order them, and so change their scaling
-            scaled = scaling, mean, std, None if given is None else given.to_json()
-            examples = unordered_sha256(inputs, labels, pooled=test_clients is not None)  # clients split their parts
-            examples = content_sha256(examples, repr(scaled), list(inputs[0].shape[1:]))
+            examples = _unassigned_sha256(inputs, labels, wanted, pooled=test_clients is not None)
         inputs, labels = (
             [part.of(x) for part, x in zip((assigned, of_test), xs, strict=False)] for xs in (inputs, labels)
         )
+        _, ids, client_names, notes = assigned
         if x_test is None:
             train, test = split_rows(name, targets, labels[0], may_overlap=given is not None)
             inputs = [inputs[0][train], inputs[0][test]]
             labels = [labels[0][train], labels[0][test]]
             if ids is not None:
                 ids, tested = ids[train], client_texts(ids[test], client_names)
-        if given is None:
-            x, fitted = fit_and_scale(name, inputs[0], inputs[1], scaling, mean, std)
-            fitted = fitted if shape is None else replace(fitted, inputs={**fitted.inputs, "rows": list(shape)})
-        else:
-            x, fitted = [given.encode(each, name) for each in inputs], given
+        x, fitted = _scaled(name, inputs, wanted, shape)
         pooled = SCALED if fitted.scaling not in ("none", "bytes") and mean is None else ()
         moments = fitted.moments if fitted.scaling == "images" else None
         fields = classes, name, ids, targets, names, client_names, pooled, check_augment(augment), moments
@@ -364,15 +365,12 @@ class Dataset:
             ConfigError: if an example cannot be read, has no label, or differs between two reads with the same seed.
         """
         check_choice("targets", targets, TARGET_KINDS)
-        if isinstance(train, Mapping) and "train" in train:
-            train, test = train["train"], train.get("test") if test is None else test
-        sources = [train] if test is None else [train, test]
-        if not all(is_indexable(each) and len(each) for each in sources):
-            raise ConfigError(f"{name}: must have len() and an example at each position, and must not be empty")
-        check_test_clients(name, test_clients, clients is not None, test is not None)
+        sources = indexable_parts(name, train, test)
+        train, has_test = sources[0], len(sources) > 1
+        check_test_clients(name, test_clients, clients is not None, has_test)
         if collate is not None and features is not None:
             raise ConfigError(f"features={features}: has no effect with collate, which chooses the inputs")
-        if labels is not None and (targets != "classes" or (test is not None and len(labels) != 2)):
+        if labels is not None and (targets != "classes" or (has_test and len(labels) != 2)):
             raise ConfigError(f"{name}: labels must be the classes of train, or with test a pair of such arrays")
         if label_names is None:
             label_names = as_label_names(class_names_of(train, label), targets)
@@ -389,7 +387,7 @@ class Dataset:
             name=name,
         )
         parts = [replace(first, source=each, rows=np.arange(len(each))) for each in sources]
-        given = [labels] * len(parts) if labels is None or test is None else labels
+        given = [labels] * len(parts) if labels is None or not has_test else labels
         data = cls(**lazy_fields(parts, given, clients, fingerprint, test_clients), augment=check_augment(augment))
         return data if mean is None and std is None else data.with_scaling(mean, std)
 
@@ -593,30 +591,16 @@ class Dataset:
             options: other arguments of :meth:`from_arrays`.
         """
         name = options.get("name", "data")
-        if isinstance(train, Mapping):
-            if "train" not in train:
-                raise ConfigError(f"{name}: has no part train; give one of {', '.join(map(str, train))}")
-            train, test = train["train"], train.get("test") if test is None else test
-        parts = [train] if test is None else [train, test]
-        if not all(hasattr(part, "__len__") for part in parts):
-            raise ConfigError(f"{name}: is a stream; load it with streaming=False")
-        keys = list(train[0]) if len(train) else []
-        if made := [each for each in keys if each not in (*train.column_names, label, *LABEL_COLUMNS)]:
+        parts = huggingface_parts(name, train, test)
+        train = parts[0]
+        if made := _made_columns(train, label):
             reason = ConfigError(f"{name}: has a transform that makes {made[0]}")
             return cls._lazily(reason, *parts, label=label, features=features or made, clients=client, **options)
         label = label_column(name, label, train.column_names)
         if names := as_label_names(class_names_of(train, label), options.get("targets", "classes")):
             options = {"label_names": names, **options}
         are_chosen = features is not None
-        if features is None:
-            features = [each for each in train.column_names if each not in (label, client)]
-        features = [features] if isinstance(features, str) else features
-        needed = [(part, column) for part in parts for column in (label, *features)]
-        if client is not None:
-            needed.append((train, client))
-        for part, column in needed:
-            if column not in part.column_names:
-                raise ConfigError(f"{name}: there is no column {column}, {suggest(column, part.column_names)}")
+        features = feature_columns(name, parts, label, client, features)
         array_columns = [each for each in features if np.ndim(train[0][each])]
         if not array_columns:
             frames = [part.to_pandas() for part in parts]
@@ -627,18 +611,14 @@ class Dataset:
                 f"{name}: column {array_columns[0]} holds images or lists; to pass other columns to the model, too, "
                 f"list them in features, or else give features=['{array_columns[0]}']"
             )
-        arrays = []
         try:
             if len(features) > 1:
                 raise NoTensorError(f"{name}: column {array_columns[0]} holds images or lists, beside other columns")
-            for part in parts:
-                check_repeats(name, part)
-                for column in (features[0], label):
-                    arrays.append(of_one_shape(name, [np.asarray(each) for each in part[column]]))
+            arrays = column_arrays(name, parts, (features[0], label))
         except NoTensorError as reason:
             return cls._lazily(reason, *parts, label=label, features=features, clients=client, **options)
-        if test is not None and client in test.column_names:
-            options = {"test_clients": known_test_clients(list(test[client])), **options}
+        if len(parts) > 1 and client in parts[1].column_names:
+            options = {"test_clients": known_test_clients(list(parts[1][client])), **options}
         return cls.from_arrays(*arrays, clients=None if client is None else list(train[client]), **options)
 
     # ---- inputs and outputs of models ----------------------------------------------------------------
@@ -698,6 +678,47 @@ class Dataset:
         check_exact(f"{self.name}: test_x", self.test_x, test)
         warn_of_magnitudes(self.name, train, self.fitted)
         return train, test
+
+
+class _Scaling(NamedTuple):
+    """The arguments of :meth:`Dataset.from_arrays` that say how the inputs are standardised."""
+
+    scaling: str
+    mean: Any
+    std: Any
+    encoding: Encoding | None
+
+
+def _check_counts(name: str, examples: int, labels: Tensor, assigned: Assignment) -> None:
+    """Require a label for each training example, and a client for each unless indices select the examples."""
+    if len(labels) != examples:
+        raise ConfigError(f"{name}: x_train holds {examples} examples, y_train {len(labels)} labels")
+    if assigned.rows is None and assigned.ids is not None and len(assigned.ids) != examples:
+        raise ConfigError(f"{name}: x_train holds {examples} examples, clients {len(assigned.ids)} ids")
+
+
+def _unassigned_sha256(inputs: list[Tensor], labels: list[Tensor], wanted: _Scaling, pooled: bool) -> str:
+    """Return a hash of the examples as given. They are ``pooled`` if the clients split their parts themselves."""
+    scaled = wanted.scaling, wanted.mean, wanted.std, None if wanted.encoding is None else wanted.encoding.to_json()
+    return content_sha256(unordered_sha256(inputs, labels, pooled=pooled), repr(scaled), list(inputs[0].shape[1:]))
+
+
+def _scaled(
+    name: str, inputs: list[Tensor], wanted: _Scaling, shape: Sequence[int] | None
+) -> tuple[list[Tensor], Encoding]:
+    """Return the standardised inputs for training and for testing, and their encoding."""
+    if wanted.encoding is not None:
+        return [wanted.encoding.encode(each, name) for each in inputs], wanted.encoding
+    x, fitted = fit_and_scale(name, inputs[0], inputs[1], wanted.scaling, wanted.mean, wanted.std)
+    if shape is not None:
+        fitted = replace(fitted, inputs={**fitted.inputs, "rows": list(shape)})
+    return x, fitted
+
+
+def _made_columns(part: Any, label: str | None) -> list[str]:
+    """Return the inputs that the transform of a Hugging Face data set adds to its columns."""
+    keys = list(part[0]) if len(part) else []
+    return [each for each in keys if each not in (*part.column_names, label, *LABEL_COLUMNS)]
 
 
 def _relabelled(examples: Examples, before: Encoding, after: Encoding) -> Examples:

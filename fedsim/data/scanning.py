@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
@@ -59,21 +60,8 @@ def lazy_fields(
     if test_clients is None and len(parts) > 1 and len(scans[1].clients) == len(parts[1]):
         test_clients = known_test_clients(scans[1].clients)
     of_test, tested = assign_test(name, test_clients, len(parts[-1]))
-    sized = ("clients", ids if rows is None else None, first)
-    for key, values, part in (sized, *(("labels", *each) for each in zip(ys, parts, strict=True))):
-        if values is not None and len(values) != len(part):
-            raise ConfigError(f"{name}: there are {len(part)} examples, but {len(values)} {key}")
-    parts = [
-        replace(
-            part,
-            fingerprint=(scan.sha256,),
-            unordered=scan.unordered,
-            labels=y if first.targets == "classes" else None,
-            label_names=names,
-            classes=classes,
-        ).with_collate(part.collate)
-        for part, scan, y in zip(parts, scans, ys, strict=True)
-    ]
+    _check_counts(parts, ys, ids if rows is None else None)
+    parts = [_scanned(part, scan, y, Known(names, classes)) for part, scan, y in zip(parts, scans, ys, strict=True)]
     for at, each in enumerate((assigned, of_test)):
         if each.rows is not None:
             parts[at], ys[at] = parts[at].subset(each.rows), ys[at][each.rows]
@@ -91,25 +79,38 @@ def lazy_fields(
     }  # fmt: skip
 
 
+def _check_counts(parts: list[Examples], labels: list[Tensor], ids: Tensor | None) -> None:
+    """Require a label for each example, and if there are ``ids``, a client for each training example."""
+    name = parts[0].name
+    if ids is not None and len(ids) != len(parts[0]):
+        raise ConfigError(f"{name}: there are {len(parts[0])} examples, but {len(ids)} clients")
+    for y, part in zip(labels, parts, strict=True):
+        if len(y) != len(part):
+            raise ConfigError(f"{name}: there are {len(part)} examples, but {len(y)} labels")
+
+
+def _scanned(part: Examples, scan: Scan, labels: Tensor, known: Known) -> Examples:
+    """Return examples with their hashes, labels and classes."""
+    return replace(
+        part,
+        fingerprint=(scan.sha256,),
+        unordered=scan.unordered,
+        labels=labels if part.targets == "classes" else None,
+        label_names=known.names,
+        classes=known.classes,
+    ).with_collate(part.collate)
+
+
 def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: bool) -> Scan:
     """Read all examples, unless the arguments already have everything that the pass would find."""
     with part.naming_errors():
-        if first_sha256(part.source, 0) != first_sha256(part.source, 0):
-            raise ConfigError(
-                "an example changed when it was read a second time with the same seed; draw random numbers from the "
-                "global generators of torch, NumPy or Python, and keep no state in the data set"
-            )
-        with seeded(0):
-            example = part.source[0]
-        keys = list(example) if isinstance(example, Mapping) else []
-        client = part.client if is_training or part.client in keys else None
-        for key in (part.label, client, *(part.features or ())):
-            if key is not None and key not in keys:
-                raise ConfigError(f"an example has no key {key}, {suggest(key, keys) if keys else 'it is no mapping'}")
+        _check_repeatable(part)
+        client = _checked_keys(part, is_training)
     batch_labels = part.first_batch()[1]
     with part.naming_errors():
         kept = target_kind(part.targets).kept(lambda: part.as_targets(batch_labels), part.classes)
     needs_labels, needs_classes = labels is None and kept is Kept.LABELS, kept is Kept.LARGEST
+    is_collated = part.collate is not None and batch_labels is not None
     total, found, clients, largest, summed = hashlib.sha256(), [], [], 0, 0
     if fingerprint is None or needs_labels or needs_classes or client:
         with seeded(0), part.naming_errors():
@@ -123,10 +124,34 @@ def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: boo
                 if needs_classes:
                     largest = max(largest, int(part.as_targets(part.joined([item])[1]).max()))
                 elif needs_labels:
-                    is_collated = part.collate is not None and batch_labels is not None
-                    label = part.joined([item])[1][0] if is_collated else inputs_and_target(item, part.label)[1]
-                    if label is None:
-                        part.as_targets(None)  # raises ConfigError
-                    found.append(as_array("a label", label).tolist())
+                    found.append(_label(part, item, is_collated))
     sha256 = total.hexdigest() if fingerprint is None else str(fingerprint)
     return Scan(sha256, found if needs_labels else labels, clients, largest, f"{summed:x}" if summed else sha256)
+
+
+def _check_repeatable(part: Examples) -> None:
+    if first_sha256(part.source, 0) != first_sha256(part.source, 0):
+        raise ConfigError(
+            "an example changed when it was read a second time with the same seed; draw random numbers from the "
+            "global generators of torch, NumPy or Python, and keep no state in the data set"
+        )
+
+
+def _checked_keys(part: Examples, is_training: bool) -> str | None:
+    """Check that the first example has the named keys. Return that of the client, which test examples may lack."""
+    with seeded(0):
+        example = part.source[0]
+    keys = list(example) if isinstance(example, Mapping) else []
+    client = part.client if is_training or part.client in keys else None
+    for key in (part.label, client, *(part.features or ())):
+        if key is not None and key not in keys:
+            raise ConfigError(f"an example has no key {key}, {suggest(key, keys) if keys else 'it is no mapping'}")
+    return client
+
+
+def _label(part: Examples, item: Any, is_collated: bool) -> Any:
+    """Return the label of one example as plain values. With ``is_collated``, it is taken from a batch of one."""
+    label = part.joined([item])[1][0] if is_collated else inputs_and_target(item, part.label)[1]
+    if label is None:
+        part.as_targets(None)  # raises ConfigError
+    return as_array("a label", label).tolist()

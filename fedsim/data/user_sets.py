@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor
 
+from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets
@@ -19,6 +20,56 @@ if TYPE_CHECKING:
 
 class NoTensorError(ConfigError):
     """The examples of a data set cannot be stored as one tensor, so they must be read in batches."""
+
+
+def indexable_parts(name: str, train: Any, test: Any) -> list[Any]:
+    """Return the data set for training, and that for testing if there is one. ``train`` may be a mapping with both."""
+    if isinstance(train, Mapping) and "train" in train:
+        train, test = train["train"], train.get("test") if test is None else test
+    parts = [train] if test is None else [train, test]
+    if not all(is_indexable(each) and len(each) for each in parts):
+        raise ConfigError(f"{name}: must have len() and an example at each position, and must not be empty")
+    return parts
+
+
+def huggingface_parts(name: str, train: Any, test: Any) -> list[Any]:
+    """As :func:`indexable_parts`, for Hugging Face's data sets and dictionaries of them."""
+    if isinstance(train, Mapping):
+        if "train" not in train:
+            raise ConfigError(f"{name}: has no part train; give one of {', '.join(map(str, train))}")
+        train, test = train["train"], train.get("test") if test is None else test
+    parts = [train] if test is None else [train, test]
+    if not all(hasattr(part, "__len__") for part in parts):
+        raise ConfigError(f"{name}: is a stream; load it with streaming=False")
+    return parts
+
+
+def feature_columns(
+    name: str, parts: list[Any], label: Any, client: str | None, features: Sequence[str] | None
+) -> Sequence[str]:
+    """Return the columns of the inputs in Hugging Face's data sets, and check that all named columns exist."""
+    train = parts[0]
+    if features is None:
+        features = [each for each in train.column_names if each not in (label, client)]
+    elif isinstance(features, str):
+        features = [features]
+    needed = [(part, column) for part in parts for column in (label, *features)]
+    if client is not None:
+        needed.append((train, client))
+    for part, column in needed:
+        if column not in part.column_names:
+            raise ConfigError(f"{name}: there is no column {column}, {suggest(column, part.column_names)}")
+    return features
+
+
+def column_arrays(name: str, parts: list[Any], columns: Sequence[Any]) -> list[Any]:
+    """Return some columns of each Hugging Face data set in turn, or raise :class:`NoTensorError`."""
+    arrays = []
+    for part in parts:
+        check_repeats(name, part)
+        for column in columns:
+            arrays.append(of_one_shape(name, [np.asarray(each) for each in part[column]]))
+    return arrays
 
 
 def label_column(name: str, label: Any, columns: Iterable[Any]) -> Any:
