@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
 from fedsim.data.files.image_files import ImageFiles, raw_pixels
-from fedsim.data.files.image_paths import BOXES, UNLABELLED, Labelled, describe_left_out, labelled_images
+from fedsim.data.files.image_paths import BOXES, UNLABELLED, Labelled, LeftOut, describe_left_out, labelled_images
 from fedsim.data.files.pixels import DecodingStep
 from fedsim.data.image_source import ImageSource
 from fedsim.data.scaling import Bytes
@@ -99,12 +99,10 @@ class ImageFolder(ImageSource):
         clients = dict(zip(("clients", "test_clients"), owners, strict=False))
         steps: Steps = Counter()
         data = (self._load_lazily if self.lazy else self._load_all)(files, labels, clients, encoding, steps)
-        notes = describe_left_out(left_out)
-        unexpected = [names for reason, names in left_out.items() if reason not in (BOXES, UNLABELLED)]
-        if within := [each for names in unexpected for each in names if os.sep in each]:  # not a README
-            warn_once(f"{name}: {counted(len(within), 'file')} left out, such as {shown(within[0])}")
+        _warn_of_left_out(name, left_out)
         read = [f"{count:,} of {len(files):,} images {step.value}" for step, count in steps.items()]
-        return data.described(*read, *notes, kind="images", **({"as_stored": True} if as_stored else {}))
+        entries = {"as_stored": True} if as_stored else {}
+        return data.described(*read, *describe_left_out(left_out), kind="images", **entries)
 
     def _load_all(
         self, files: ImageFiles, labels: list[list[str]], clients: Any, encoding: Encoding | None, steps: Steps
@@ -170,6 +168,13 @@ def check_size(size: Any) -> list[int] | None:
     if len(sizes) != 2:
         raise ConfigError(f"size={size}: must be one number, or height and width")
     return [check_int("size", each, minimum=1, maximum=10_000) for each in sizes]
+
+
+def _warn_of_left_out(name: str, left_out: LeftOut) -> None:
+    """Warn of files in the subfolders that are not used, unless they are a known part of Tiny-ImageNet."""
+    unexpected = [names for reason, names in left_out.items() if reason not in (BOXES, UNLABELLED)]
+    if within := [each for names in unexpected for each in names if os.sep in each]:  # not a README
+        warn_once(f"{name}: {counted(len(within), 'file')} left out, such as {shown(within[0])}")
 
 
 def _stored_images(root: Path, clients: bool) -> tuple[list[list[Labelled]], dict[str, list[str]]]:

@@ -87,38 +87,42 @@ def labelled_images(root: Path, clients: bool) -> tuple[list[list[Labelled]], Le
         ConfigError: if there are no images for training.
     """
     paths, left_out = find_images(root)
+    parts = _by_split(root, paths, 1 + clients, left_out)
+    if not parts["train"]:
+        raise _no_images(root, clients, describe_left_out(left_out))
+    if not clients and all(each.folders[0] != "images" for each in parts["train"]):
+        # Tiny-ImageNet has the classes of val/images in a file, and none for test/images.
+        parts["val"] = _annotated(root, parts["val"], left_out)
+        for part, reason in (("val", f"without a class, as there is no {ANNOTATIONS}"), ("test", UNLABELLED)):
+            if all(each.folders == ("images",) for each in parts[part]):
+                _leave_out(root, parts.pop(part), reason, left_out)
+    if parts["test"]:
+        _leave_out(root, parts["val"], UNUSED_VALIDATION, left_out)
+    return [each for each in (parts["train"], parts["test"] or parts["val"]) if each], left_out
+
+
+def _by_split(root: Path, paths: list[Path], depth: int, left_out: LeftOut) -> dict[str, list[Labelled]]:
+    """Return the images for ``train``, ``val`` and ``test``. Those within fewer than ``depth`` folders are left out."""
     images = [Labelled(path, path.relative_to(root).parts[:-1]) for path in paths]
-    depth = 1 + clients
     level = _level_of_splits([each.folders for each in images], depth)
     parts: dict[str, list[Labelled]] = defaultdict(list)
-
-    def leave_out(reason: str, image: Labelled) -> None:
-        left_out.setdefault(reason, []).append(str(image.path.relative_to(root)))
-
     for image in images:
         part: str | None = "train"
         folders = image.folders
         if level is not None and len(folders) > level:
             part, folders = SPLITS.get(folders[level].lower()), folders[:level] + folders[level + 1 :]
         if part is None:
-            leave_out("in none of the folders train, test and val", image)
+            _leave_out(root, [image], "in none of the folders train, test and val", left_out)
         elif len(folders) < depth:
-            leave_out("in no folder of a class", image)
+            _leave_out(root, [image], "in no folder of a class", left_out)
         else:
             parts[part].append(Labelled(image.path, folders))
-    if not parts["train"]:
-        raise _no_images(root, clients, describe_left_out(left_out))
-    if not clients and all(each.folders[0] != "images" for each in parts["train"]):
-        # Tiny-ImageNet has the classes of val/images in a file, and none for test/images.
-        parts["val"] = _annotated(root, parts["val"], left_out)
-        for part in ("val", "test"):
-            if all(each.folders == ("images",) for each in parts[part]):
-                for image in parts.pop(part):
-                    leave_out(UNLABELLED if part == "test" else f"without a class, as there is no {ANNOTATIONS}", image)
-    if parts["test"]:
-        for image in parts["val"]:
-            leave_out(UNUSED_VALIDATION, image)
-    return [each for each in (parts["train"], parts["test"] or parts["val"]) if each], left_out
+    return parts
+
+
+def _leave_out(root: Path, images: list[Labelled], reason: str, left_out: LeftOut) -> None:
+    for image in images:
+        left_out.setdefault(reason, []).append(str(image.path.relative_to(root)))
 
 
 def _annotated(root: Path, images: list[Labelled], left_out: LeftOut) -> list[Labelled]:

@@ -224,20 +224,12 @@ def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[st
 
 
 def _read_folder(folder: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list[Any], list[Any]]]:
-    entries = sorted(each for each in folder.glob("*") if not each.name.startswith("."))
-    files = [each for each in entries if each.suffix == ".json"]
-    files = files or [each for each in entries if each.suffix.lower() == ".json"]
-    if not files:
-        raise ConfigError(f"data.path={folder}: holds no json file")
-    if others := [each.name for each in entries if each not in files]:
-        notes.append(f"left out in {folder.name}/: {listed(others)} (not named *.json)")
     seen: dict[tuple[str, bytes], Path] = {}
     twice: dict[str, None] = {}
     empty = 0
-    for path in files:
+    for path in _json_files(folder, notes):
         for user, x, y in _users(path, notes, dtype):
-            ends = [each.tobytes() if isinstance(each, np.ndarray) else each for each in x[:1] + x[-1:]]
-            key = user, hashlib.sha256(repr((ends, y)).encode()).digest()
+            key = user, _digest(x, y)
             if x and key in seen:
                 twice[path.name if seen[key] == path else f"{seen[key].name} and {path.name}"] = None
             seen[key] = path
@@ -248,6 +240,24 @@ def _read_folder(folder: Path, notes: list[str], dtype: Any) -> Iterator[tuple[s
         _warn(folder, notes, f"{folder.name}/ has a user's examples twice, and uses both: in {listed(twice)}")
     if empty:
         notes.append(f"left out in {folder.name}/: {counted(empty, 'user')} without examples")
+
+
+def _json_files(folder: Path, notes: list[str]) -> list[Path]:
+    """Return the json files in a folder, and add a line about the other files to ``notes``."""
+    entries = sorted(each for each in folder.glob("*") if not each.name.startswith("."))
+    files = [each for each in entries if each.suffix == ".json"]
+    files = files or [each for each in entries if each.suffix.lower() == ".json"]
+    if not files:
+        raise ConfigError(f"data.path={folder}: holds no json file")
+    if others := [each.name for each in entries if each not in files]:
+        notes.append(f"left out in {folder.name}/: {listed(others)} (not named *.json)")
+    return files
+
+
+def _digest(x: list[Any], y: list[Any]) -> bytes:
+    """Return a hash of a user's first and last example, and of all labels."""
+    ends = [each.tobytes() if isinstance(each, np.ndarray) else each for each in x[:1] + x[-1:]]
+    return hashlib.sha256(repr((ends, y)).encode()).digest()
 
 
 def _users(path: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list[Any], list[Any]]]:

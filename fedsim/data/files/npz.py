@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -145,6 +145,23 @@ def _words(name: str) -> list[str]:
 
 def _chosen(where: str, names: list[str], as_earlier: bool) -> tuple[dict[str, str], list[str]]:
     """Return the names of the arrays that are used, in the order of ``ARRAYS``, and notes about the others."""
+    found = _by_standard_name(where, names, as_earlier)
+    if not as_earlier and not {"x_test", "y_test"} & set(found) and {"x_val", "y_val"} <= set(found):
+        found |= {"x_test": found.pop("x_val"), "y_test": found.pop("y_val")}
+    is_tested = {"x_test", "y_test"} & set(names) or {"x_test", "y_test"} <= set(found)
+    needed = ARRAYS if is_tested else ARRAYS[:2]
+    clients = ("client_train", "client_test")[: 2 if is_tested and "client_train" in found else 1]
+    used = {key: found[key] for key in (*needed, *clients) if key in found}
+    others = [name for name in names if name not in used.values()]
+    _check_complete(where, needed, used, others)
+    validation = [found[key] for key in ("x_val", "y_val") if key in found and is_tested]
+    if validation:
+        warn_once(f"{where}: {listed(validation)} left out")
+    return used, _notes(used, others, validation)
+
+
+def _by_standard_name(where: str, names: list[str], as_earlier: bool) -> dict[str, str]:
+    """Return the names of the arrays that hold inputs, labels or clients, by their :func:`standard_name`."""
     found: dict[str, str] = {}
     for name in names:
         standard = name if as_earlier else standard_name(name)
@@ -154,25 +171,23 @@ def _chosen(where: str, names: list[str], as_earlier: bool) -> tuple[dict[str, s
             continue
         if found.setdefault(standard, name) != name:
             raise ConfigError(f"{where}: both {found[standard]} and {name} could be {standard}; keep one of them")
-    if not as_earlier and not {"x_test", "y_test"} & set(found) and {"x_val", "y_val"} <= set(found):
-        found |= {"x_test": found.pop("x_val"), "y_test": found.pop("y_val")}
-    is_tested = {"x_test", "y_test"} & set(names) or {"x_test", "y_test"} <= set(found)
-    needed = ARRAYS if is_tested else ARRAYS[:2]
-    clients = ("client_train", "client_test")[: 2 if is_tested and "client_train" in found else 1]
-    used = {key: found[key] for key in (*needed, *clients) if key in found}
-    others = [name for name in names if name not in used.values()]
+    return found
+
+
+def _check_complete(where: str, needed: Sequence[str], used: Mapping[str, str], others: list[str]) -> None:
     if missing := [key for key in needed if key not in used]:
         hint = f"; it has {', '.join(others)}" if others else ""
         raise ConfigError(f"{where}: no array {missing[0]} in it; it needs {', '.join(needed)}{hint}")
+
+
+def _notes(used: Mapping[str, str], others: list[str], validation: list[str]) -> list[str]:
+    """Return lines about the arrays that are used and the ``others``, among which are those for ``validation``."""
     notes = [f"arrays {', '.join(name if name == key else f'{name} as {key}' for key, name in used.items())}"]
-    validation = [found[key] for key in ("x_val", "y_val") if key in found and is_tested]
-    unknown = [name for name in others if name not in validation]
-    for reason, left_out in ((UNUSED_VALIDATION, validation), ("not inputs, labels or clients by name", unknown)):
-        if left_out:
-            notes.append(f"left out {listed(left_out)}: {reason}")
     if validation:
-        warn_once(f"{where}: {listed(validation)} left out")
-    return used, notes
+        notes.append(f"left out {listed(validation)}: {UNUSED_VALIDATION}")
+    if unknown := [name for name in others if name not in validation]:
+        notes.append(f"left out {listed(unknown)}: not inputs, labels or clients by name")
+    return notes
 
 
 @contextmanager
