@@ -203,7 +203,6 @@ def _read(
 ) -> tuple[Any, list[tuple[int, str, str]]]:
     """Return the argument for a :class:`Graph`, or else None and the rows of a list of edges."""
     from fedsim.data.limits import check_fits
-    from fedsim.data.tables.layout import extent
     from fedsim.devices import graph_collections, graph_files  # late, because NetworkX and pandas take a second
 
     graph = graph_files.read_npy(where, path) if text is None else graph_files.parse_document(where, text, directed)
@@ -216,14 +215,19 @@ def _read(
         if kind:
             warn_once(f"topology.rows={kind}: has no effect, because the first comment of {path} names its format")
         return graph, []
+    return _read_rows(where, text, kind, directed)
+
+
+def _read_rows(where: str, text: str, kind: str | None, directed: bool) -> tuple[Any, list[tuple[int, str, str]]]:
+    """As :func:`_read`, for a text whose rows are neighbours, a matrix or edges, which are tried in this order."""
+    from fedsim.data.tables.layout import extent
+    from fedsim.devices import graph_files
+
     lines, count = _cells_of(where, _without_percent_comments(text.splitlines())), None
-    if (
-        len(lines) > 1
-        and extent(lines[0][1]) == 1
-        and re.fullmatch(r"[1-9]\d{0,8}", lines[0][1][0])
-        and kind != "neighbours"
-    ):
+    begins_with_one_cell = len(lines) > 1 and extent(lines[0][1]) == 1
+    if begins_with_one_cell and kind != "neighbours" and re.fullmatch(r"[1-9]\d{0,8}", lines[0][1][0]):
         count = int(lines.pop(0)[1][0])
+    graph: Any = None
     if cells := [each[: extent(each)] for _, each in lines]:
         if kind in (None, "neighbours"):
             graph = graph_files.as_neighbours(where, cells, kind is not None, directed)

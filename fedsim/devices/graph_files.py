@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -86,27 +86,13 @@ def _of_json(content: Any, directed: bool) -> Any:
 
 def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
     """Return the matrix in rows of cells, which may have names above and to the left; None if they may be edges."""
-    names = None
-    left = [row[0] for row in rows[1 : len(rows[0]) + 1]]
-    above = rows[0][-len(left) :]
-    has_names = len(set(left)) == len(rows) - 1 and list(map(plain_id, above)) == list(map(plain_id, left))
-    if has_names and not _is_square(rows):
-        names, rows = [row[0] for row in rows[1:]], [row[1:] for row in rows[1:]]
-        is_declared |= len(names) > 3
-    elif len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3 and _is_square(rows[1:]):
-        names, rows = rows[0], rows[1:]
-    elif 4 < len(rows) <= len(rows[-1]):  # a matrix whose columns have another order than its rows
-        is_declared |= any(
-            len(set(column)) == len(column) and set(column) <= set(rows[0]) and np.isnan(_number(column[0]))
-            for column in zip(*rows[1:], strict=False)
-        )
+    named = _without_names(rows)
+    rows, is_declared = named.rows, is_declared or named.is_matrix
     if _is_square(rows):
         check_peers(where, len(rows))
         matrix = np.array([list(map(_number, row)) for row in rows])
-        is_weighted = (matrix == matrix.T).all() and not matrix.diagonal().any()
-        may_be_edges = len(rows) <= 2 and np.isin(matrix, (0, 1)).all()
-        if is_declared or (not may_be_edges and (np.abs(matrix).max() <= 1 or is_weighted)):
-            return pd.DataFrame(matrix, columns=names)
+        if is_declared or _looks_like_matrix(matrix):
+            return pd.DataFrame(matrix, columns=named.names)
     # Otherwise a damaged matrix would be taken for many edges between the peers 0 and 1.
     elif is_declared or (3 < len(rows) < 2 * len(rows[-2]) and all(map(_has_only_weights, rows[-4:-1]))):
         raise ConfigError(
@@ -114,6 +100,43 @@ def as_matrix(where: str, rows: list[list[str]], is_declared: bool) -> Any:
             "if any; for a list of edges, set topology.rows=edges"
         )
     return None
+
+
+class _Named(NamedTuple):
+    """Rows of cells without the names of the peers."""
+
+    rows: list[list[str]]
+    names: list[str] | None = None
+    is_matrix: bool = False
+    """True if the names show that the rows are no edges."""
+
+
+def _without_names(rows: list[list[str]]) -> _Named:
+    """Remove the names above the cells and to their left, or only above, if there are any."""
+    left = [row[0] for row in rows[1 : len(rows[0]) + 1]]
+    above = rows[0][-len(left) :]
+    has_names = len(set(left)) == len(rows) - 1 and list(map(plain_id, above)) == list(map(plain_id, left))
+    if has_names and not _is_square(rows):
+        names = [row[0] for row in rows[1:]]
+        return _Named([row[1:] for row in rows[1:]], names, is_matrix=len(names) > 3)
+    if len(rows) == len(rows[0]) + 1 == len(set(rows[0])) + 1 > 3 and _is_square(rows[1:]):
+        return _Named(rows[1:], rows[0])
+    return _Named(rows, is_matrix=4 < len(rows) <= len(rows[-1]) and _has_names_in_other_order(rows))
+
+
+def _has_names_in_other_order(rows: list[list[str]]) -> bool:
+    """Return whether a column has names of the first row, as in a matrix whose columns and rows differ in order."""
+    return any(
+        len(set(column)) == len(column) and set(column) <= set(rows[0]) and np.isnan(_number(column[0]))
+        for column in zip(*rows[1:], strict=False)
+    )
+
+
+def _looks_like_matrix(numbers: Any) -> bool:
+    """Return whether a square of numbers holds weights, and not the peers of some edges."""
+    is_weighted = (numbers == numbers.T).all() and not numbers.diagonal().any()
+    may_be_edges = len(numbers) <= 2 and np.isin(numbers, (0, 1)).all()
+    return bool(not may_be_edges and (np.abs(numbers).max() <= 1 or is_weighted))
 
 
 def _has_only_weights(row: list[str]) -> bool:
@@ -141,9 +164,7 @@ def as_neighbours(where: str, rows: list[list[str]], is_declared: bool, directed
     """Return the graph in rows of a peer and its neighbours; None if they may be edges with further columns."""
     if all(re.search(r":(\s|$)", row[0]) for row in rows):
         rows, is_declared = [[*row[0].rsplit(":", 1), *row[1:]] for row in rows], True
-    if not is_declared and (len({row[0] for row in rows} - {""}) < len(rows) or all(len(row) == 2 for row in rows)):
-        return None
-    if not is_declared and any(len(set(row[1:])) < len(row) - 1 for row in rows):  # weights repeat, neighbours do not
+    if not is_declared and not _may_be_neighbours(rows):
         return None
     graph = nx.DiGraph()
     written = []
@@ -151,10 +172,21 @@ def as_neighbours(where: str, rows: list[list[str]], is_declared: bool, directed
         names = [name for each in row if (name := each.strip(" []"))]
         nx.add_star(graph, map(plain_id, names))
         written += names
-    # Such a list has a row for each peer. It has each edge twice, or once, so that some peer stands alone.
-    is_twice = all(graph.has_edge(other, one) for one, other in graph.edges)
-    is_list = len(graph) == len(rows) and (is_twice or any(not others for others in graph.adj.values()))
-    if not (is_declared or is_list):
+    if not is_declared and not _lists_all_peers(graph, len(rows)):
         return None
     warn_of_similar_names(f"topology.{where}", written)
     return graph if directed else graph.to_undirected()
+
+
+def _may_be_neighbours(rows: list[list[str]]) -> bool:
+    """Return whether each row begins with a peer of its own, and the rows are not all pairs."""
+    if len({row[0] for row in rows} - {""}) < len(rows) or all(len(row) == 2 for row in rows):
+        return False
+    return all(len(set(row[1:])) == len(row[1:]) for row in rows)  # weights repeat, neighbours do not
+
+
+def _lists_all_peers(graph: Any, rows: int) -> bool:
+    """Return whether the directed graph that was read from some rows is that of a list of neighbours."""
+    # Such a list has a row for each peer. It has each edge twice, or once, so that some peer stands alone.
+    is_twice = all(graph.has_edge(other, one) for one, other in graph.edges)
+    return len(graph) == rows and (is_twice or any(not others for others in graph.adj.values()))

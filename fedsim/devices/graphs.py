@@ -186,7 +186,26 @@ def _of_networkx(where: str, graph: Any, directed: bool) -> _Content:
 
 
 def _of_matrix(where: str, given: Any, directed: bool) -> _Content:
-    from scipy.sparse import coo_array, issparse
+    from scipy.sparse import coo_array
+
+    values = _as_square(where, given)
+    nodes = _names(where, getattr(given, "columns", range(values.shape[0])))
+    if hasattr(given, "columns") and tuple(map(str, given.index)) not in (nodes, _names(where, range(len(nodes)))):
+        raise ConfigError(f"{where}: the matrix must have the same names for rows and columns, in the same order")
+    matrix = coo_array(values.T if directed else values, dtype=np.float64, copy=True)
+    matrix.sum_duplicates()
+    matrix.eliminate_zeros()
+    pairs, weights = np.stack(matrix.coords, axis=1).astype(np.int64), _mixing_weights(where, matrix, directed)
+    if directed or weights is not None:
+        return nodes, pairs, weights
+    if ((matrix != 0) != (matrix.T != 0)).nnz:
+        warn_once(f"{where}: the matrix is not symmetric, but its edges are used in both directions")
+    return nodes, np.unique(np.sort(pairs), axis=0), None
+
+
+def _as_square(where: str, given: Any) -> Any:
+    """Return a square matrix as an array of NumPy or SciPy, and reject anything else."""
+    from scipy.sparse import issparse
 
     values = given.detach().cpu().to_dense() if isinstance(given, Tensor) else given
     try:
@@ -197,39 +216,34 @@ def _of_matrix(where: str, given: Any, directed: bool) -> _Content:
         what = f"has the shape {list(values.shape)}, but " if values.ndim else ""
         key = where if values.ndim else f"{where}={given!r:.60}"
         raise ConfigError(f"{key}: {what}must be a Topology object, a NetworkX graph or a square matrix")
-    nodes = _names(where, getattr(given, "columns", range(values.shape[0])))
-    if hasattr(given, "columns") and tuple(map(str, given.index)) not in (nodes, _names(where, range(len(nodes)))):
-        raise ConfigError(f"{where}: the matrix must have the same names for rows and columns, in the same order")
-    line = "row"
-    if directed:
-        values = values.T
-        line = "column"
-    matrix = coo_array(values, dtype=np.float64, copy=True)
-    matrix.sum_duplicates()
-    matrix.eliminate_zeros()
-    pairs, weights, sums = np.stack(matrix.coords, axis=1).astype(np.int64), matrix.data, matrix.sum(axis=1)
-    if (weights != 1).any():
-        errors = np.abs(sums - 1)
-        if errors.max() <= ROUNDING:
-            if errors.max() > 1e-5:
-                warn_once(f"{where}: each {line} of the mixing matrix is divided by its sum, which is not exactly 1")
-            return nodes, pairs, weights if errors.max() < 1e-12 else weights / sums[pairs[:, 0]]
-        if not directed and matrix.diagonal().any() and np.abs(matrix.sum(axis=0) - 1).max() <= ROUNDING:
-            raise ConfigError(
-                f"{where}: the columns of the matrix sum to 1, but its rows do not; transpose it, or set "
-                "topology.directed=true for a method such as push-sum"
-            )
-        if matrix.diagonal().any() or not (np.isfinite(weights) & (weights > 0)).all():
-            raise ConfigError(
-                f"{where}: {line} {errors.argmax() + 1} of the matrix sums to {sums[errors.argmax()]:.4g}; give a "
-                f"mixing matrix, whose {line}s sum to 1, or an adjacency matrix of 0 and 1"
-            )
-        warn_once(f"{where}: is no mixing matrix, whose {line}s sum to 1, so {UNUSED_WEIGHTS}")
-    if directed:
-        return nodes, pairs, None
-    if ((matrix != 0) != (matrix.T != 0)).nnz:
-        warn_once(f"{where}: the matrix is not symmetric, but its edges are used in both directions")
-    return nodes, np.unique(np.sort(pairs), axis=0), None
+    return values
+
+
+def _mixing_weights(where: str, matrix: Any, directed: bool) -> Any:
+    """Return the weight of each entry of a sparse mixing matrix; None for an adjacency matrix.
+
+    A ``directed`` one must be transposed, so that its rows sum to 1.
+    """
+    weights, sums = matrix.data, matrix.sum(axis=1)
+    if (weights == 1).all():
+        return None
+    line, errors = "column" if directed else "row", np.abs(sums - 1)
+    if errors.max() <= ROUNDING:
+        if errors.max() > 1e-5:
+            warn_once(f"{where}: each {line} of the mixing matrix is divided by its sum, which is not exactly 1")
+        return weights if errors.max() < 1e-12 else weights / sums[matrix.coords[0]]
+    if not directed and matrix.diagonal().any() and np.abs(matrix.sum(axis=0) - 1).max() <= ROUNDING:
+        raise ConfigError(
+            f"{where}: the columns of the matrix sum to 1, but its rows do not; transpose it, or set "
+            "topology.directed=true for a method such as push-sum"
+        )
+    if matrix.diagonal().any() or not (np.isfinite(weights) & (weights > 0)).all():
+        raise ConfigError(
+            f"{where}: {line} {errors.argmax() + 1} of the matrix sums to {sums[errors.argmax()]:.4g}; give a "
+            f"mixing matrix, whose {line}s sum to 1, or an adjacency matrix of 0 and 1"
+        )
+    warn_once(f"{where}: is no mixing matrix, whose {line}s sum to 1, so {UNUSED_WEIGHTS}")
+    return None
 
 
 def _names(where: str, nodes: Sequence[Any]) -> tuple[str, ...]:
