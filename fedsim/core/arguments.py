@@ -125,24 +125,33 @@ def described(value: Any, is_own: bool = False, owners: tuple[Any, ...] = ()) ->
 
 def settings_of(part: Any, owners: tuple[Any, ...] = ()) -> dict[str, Any]:
     """Return ``_target_``, all arguments and ``IN_EFFECT`` of an object. Assigned attributes replace arguments."""
-    calls, attributes, is_own = Calls.of(part), own_attributes(part), _has_own_constructor(type(part))
+    calls, is_own = Calls.of(part), _has_own_constructor(type(part))
     fields = [each.name for each in dataclasses.fields(part) if each.init] if dataclasses.is_dataclass(part) else []
     defaults = argument_defaults(type(part))
     called = {name: described(each, is_own) for name, each in defaults.items() if each is not inspect.Parameter.empty}
     called |= calls.own if is_own else calls.ours
     in_effect = {name: each for name, each in calls.ours.items() if not (is_own and name in calls.own)}
     arguments = {*defaults, *called, *calls.ours}
-    for name, value in attributes.items():
+    for name, now in _assigned(part, calls, arguments, is_own, owners).items():
+        is_argument = name in fields or not (is_own and isinstance(part, Recorded))
+        if name in arguments and (is_argument or called.get(name, ...) == shortened(now)):
+            called[name] = now
+        in_effect[name] = now
+    in_effect = {name: each for name, each in in_effect.items() if called.get(name, ...) != each}
+    return {"_target_": dotted_name(part), **called, **({IN_EFFECT: in_effect} if in_effect else {})}
+
+
+def _assigned(part: Any, calls: Calls, arguments: set[str], is_own: bool, owners: tuple[Any, ...]) -> dict[str, Any]:
+    """Return the attributes of an object that differ from ``calls.left``, as settings."""
+    assigned = {}
+    for name, value in own_attributes(part).items():
         if name in arguments:
             now = described(value, is_own and name not in calls.ours, (*owners, part))
             if now != calls.left.get(name, ...):
-                is_argument = name in fields or not (is_own and isinstance(part, Recorded))
-                (called if is_argument or called.get(name, ...) == shortened(now) else in_effect)[name] = now
-                in_effect[name] = now
+                assigned[name] = now
         elif _left(name, value) != calls.left.get(name, _left(name, value)) and name != "jobs":
-            in_effect[name] = _left(name, value)
-    in_effect = {name: each for name, each in in_effect.items() if called.get(name, ...) != each}
-    return {"_target_": dotted_name(part), **called, **({IN_EFFECT: in_effect} if in_effect else {})}
+            assigned[name] = _left(name, value)
+    return assigned
 
 
 def own_attributes(part: Any) -> dict[str, Any]:

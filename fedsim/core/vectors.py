@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
@@ -333,19 +333,8 @@ def read_tensors(
     try:
         with safe_open(path, "pt") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
-            stored_as = {name: name for name in shapes}
-            for names in tied:
-                if stored := next((name for name in names if name in shapes), None):
-                    stored_as = {name: stored for name in names if name in expected} | stored_as
-            shapes = {name: shapes[stored] for name, stored in stored_as.items()}
-            for name in sorted(shapes.keys() ^ expected.keys()):
-                wrong = f"lacks the tensor '{name}'" if name in expected else f"has '{name}', which the model lacks"
-                raise ConfigError(f"{setting}={value}: {wrong}")
-            for name, tensor in expected.items():
-                if shapes[name] != list(tensor.shape):
-                    raise ConfigError(
-                        f"{setting}={value}: '{name}' has the shape {shapes[name]}, must be {list(tensor.shape)}"
-                    )
+            stored_as = _stored_names(shapes, expected, tied)
+            _check_shapes(f"{setting}={value}", {name: shapes[stored] for name, stored in stored_as.items()}, expected)
             if check_metadata is not None:
                 check_metadata(file.metadata() or {})
             tensors = {name: file.get_tensor(stored_as[name]) for name in expected}
@@ -362,3 +351,21 @@ def read_tensors(
         if not all_finite(tensor) and not same_values(tensor, expected[name]):  # a mask may be -inf or NaN
             raise ConfigError(f"{setting}={value}: '{name}' has non-finite values")
     return tensors
+
+
+def _stored_names(in_file: Collection[str], expected: Collection[str], tied: Iterable[Sequence[str]]) -> dict[str, str]:
+    """Return for each tensor its name in the file, which may be another one if it is tied."""
+    stored_as = {name: name for name in in_file}
+    for names in tied:
+        if stored := next((name for name in names if name in in_file), None):
+            stored_as = {name: stored for name in names if name in expected} | stored_as
+    return stored_as
+
+
+def _check_shapes(where: str, shapes: Mapping[str, list[int]], expected: Mapping[str, Tensor]) -> None:
+    for name in sorted(shapes.keys() ^ expected.keys()):
+        wrong = f"lacks the tensor '{name}'" if name in expected else f"has '{name}', which the model lacks"
+        raise ConfigError(f"{where}: {wrong}")
+    for name, tensor in expected.items():
+        if shapes[name] != list(tensor.shape):
+            raise ConfigError(f"{where}: '{name}' has the shape {shapes[name]}, must be {list(tensor.shape)}")
