@@ -28,7 +28,7 @@ PAGE = 6.75
 """Width of the text of a paper with two columns, in inches."""
 
 
-class _Content(NamedTuple):
+class _CaseView(NamedTuple):
     """What the panels of a case show. The metric is empty without groups."""
 
     groups: Groups
@@ -155,7 +155,7 @@ def case_curves(
     return figure
 
 
-def _contents(cases: Sequence[Case], options: CurveOptions, looks: Looks) -> list[_Content]:
+def _contents(cases: Sequence[Case], options: CurveOptions, looks: Looks) -> list[_CaseView]:
     """Return what each case shows. Cases with the same metric have the same scale."""
     drawn = [prefer_evaluated(looks.select(case.groups), lambda _: None, case.metric) for case in cases]
     runs = [[run for group in groups.values() for run in group] for groups in drawn]
@@ -164,4 +164,4 @@ def _contents(cases: Sequence[Case], options: CurveOptions, looks: Looks) -> lis
     for metric in set(metrics):
         alike = [run for own, its in zip(runs, metrics, strict=True) if its == metric for run in own]
         scales[metric] = options.get("yscale") or default_scale(alike, metric)
-    return [_Content(groups, metric, scales[metric]) for groups, metric in zip(drawn, metrics, strict=True)]
+    return [_CaseView(groups, metric, scales[metric]) for groups, metric in zip(drawn, metrics, strict=True)]

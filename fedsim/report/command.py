@@ -26,7 +26,7 @@ from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder
 from fedsim.runs.grouping.study_record import StudyRecord
 
 
-class _Output(NamedTuple):
+class _Delivery(NamedTuple):
     """Where and how a report is written; see the arguments of :func:`main`."""
 
     folder: Path | None
@@ -84,7 +84,7 @@ def main(
     drawn: dict[str, Any] = dict(figure_options(options))
     if by is not None and not best:
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
-    output = _Output(common_folder(directories) if out is None else Path(out), format, html, overwrite)
+    output = _Delivery(common_folder(directories) if out is None else Path(out), format, html, overwrite)
     _check_output(output, directories)
     is_whole_study = _is_study(directories) and not best
 
@@ -123,7 +123,7 @@ def _has_cases(directories: Sequence[str]) -> bool:
     return _is_study(directories) and has_scenarios(Path(directories[0]))
 
 
-def _check_output(output: _Output, directories: Sequence[str]) -> None:
+def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
     """Check that the files of the report may be written, before any run is read."""
     if output.folder is None:
         if output.html:
@@ -162,7 +162,7 @@ def _best(
 
 
 def _write_and_announce(
-    report: Report, output: _Output, drawn: dict[str, Any], is_study: bool, has_table: bool
+    report: Report, output: _Delivery, drawn: dict[str, Any], is_study: bool, has_table: bool
 ) -> None:
     """Write the files of a report if there is a folder, and print their names."""
     folder, format, html, overwrite = output
