@@ -27,7 +27,7 @@ TRY_ALL = "import sys; from experiments.mutants.trial import try_all; try_all(*s
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--size", type=int, default=140, help="number of mutants")
+    parser.add_argument("--size", type=int, default=210, help="number of mutants")
     parser.add_argument("--limit", type=float, default=60, help="seconds of tests for each mutant")
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
@@ -46,8 +46,7 @@ def main() -> None:
         print("\nStopped. The same command continues.")
     _report(folder, json.loads(sample.read_text()))
     if folder.name != _hash_of_tree():
-        shutil.rmtree(folder)
-        sys.exit("The code or the tests were edited meanwhile, so these numbers may be wrong")
+        sys.exit(f"The code or the tests were edited meanwhile, so these numbers may be wrong; delete {folder}")
 
 
 def _hash_of_tree() -> str:

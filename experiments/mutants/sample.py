@@ -16,7 +16,7 @@ from mutmut.mutation.file_mutation import create_mutations
 
 from experiments.mutants.areas import AREAS, files_of
 
-MESSAGE_CALLS = {"warn", "warn_once", "warning", "print_warning", "announce", "info", "debug"}
+MESSAGE_CALLS = {"warn", "_warn", "warn_once", "warning", "print_warning", "announce", "info", "debug"}
 
 HIDDEN = "# decorator: "
 """mutmut skips decorated functions, such as properties. It gets their decorators as comments."""
