@@ -31,6 +31,7 @@ from experiments.benchmarks import (
     tables,
     targets,
     training,
+    tuned_comparison,
     whole_runs,
 )
 from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
@@ -54,6 +55,7 @@ PARTS = (
     "million",
     "start",
     "study",
+    "tuned",
     "machine",
     *any_class.ROWS,
     *channels_last.ROWS,
@@ -67,7 +69,7 @@ PARTS = (
 
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
-    "clipped", "full_size", "study",
+    "clipped", "full_size", "study", "tuned",
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
@@ -351,6 +353,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         measure_start(report, effort, folder)
     if "study" in parts:
         around_runs.measure_study(report, effort.repeats, folder / "study")
+    if "tuned" in parts:
+        tuned_comparison.measure_tuned_comparison(report, folder / "tuned")
     if "machine" in parts:
         measure_whole_machine(report, effort.repeats, folder)
     if names := [name for name in any_class.ROWS if name in parts]:

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from torch.nn import functional
 
 import fedsim
 from experiments.benchmarks.tables import Report, markdown
+from experiments.benchmarks.tuned_programs import NormalisedCnn
 from experiments.benchmarks.whole_runs import _run
 from fedsim.data.partitions import Natural
 from fedsim.problems.models import CharLstm, ResNet18Gn, Transformer
@@ -123,6 +125,10 @@ ROWS = {
     "transformer": Row(
         "a transformer", lambda: Transformer(every=True).build((80,), CHARACTERS), (80,), 32, 2, 4, 3, every=True
     ),
+    "cnn_bn": Row("a small CNN with BatchNorm", partial(NormalisedCnn, "batch"), (1, 28, 28), 32, 4, 10, 15),
+    "cnn_gn": Row("a small CNN with GroupNorm", partial(NormalisedCnn, "group"), (1, 28, 28), 32, 4, 10, 15),
+    "wide_bn": Row("`cnn_bn` with 32 and 64 channels", partial(NormalisedCnn, "batch", 32), (1, 28, 28), 32, 4, 10, 7),
+    "wide_gn": Row("`cnn_gn` with 32 and 64 channels", partial(NormalisedCnn, "group", 32), (1, 28, 28), 32, 4, 10, 7),
 }
 
 

@@ -40,6 +40,7 @@ SPEEDS = {
 
 OWN_SPEEDS = {
     "own_cnn": 2.0, "own_mlp": 3.0, "resnet_gn": 1.0, "resnet_bn": 1.0, "frozen": 4.0, "lstm": 1.0, "transformer": 1.0,
+    "cnn_bn": 1.5, "cnn_gn": 1.5, "wide_bn": 1.3, "wide_gn": 1.3,
 }  # fmt: skip
 """The same for people's own models, relative to a loop with ``torch.optim``."""
 

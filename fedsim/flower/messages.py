@@ -76,6 +76,9 @@ STARTED = "the run starts with"
 WARNED = "warnings"
 """The key in a deployment's ``launch`` with the command's warnings about the settings, for ``run.log``."""
 
+NORMS_BY_AUTOGRAD = "norms_by_autograd"
+"""Key in :class:`DataEncoding`: True if a resumed run began to train BatchNorm or GroupNorm by autograd."""
+
 MODEL_RULES = "model_rules"
 """Key in :class:`DataEncoding`: the rules of a pretrained model, if they are those of an earlier release."""
 

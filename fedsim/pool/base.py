@@ -108,13 +108,13 @@ class Pool(ABC):
     def _assistance(self) -> Assistance:
         """Return what this pool contributes to the evaluations of its next run."""
         from fedsim.problems.evaluating.evaluator import Assistance
-        from fedsim.training.native import NativeConvolution
+        from fedsim.training.native.normalisation import with_fused_layers
 
         if self.device != "cpu":
             return Assistance(device=torch.device(self.device), flags=self._fedsim_flags)
         if _kernel_for(self.kernel) == "native":
             # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
-            return Assistance(NativeConvolution.put_into)
+            return Assistance(with_fused_layers)
         return Assistance()
 
     def tasks_at_once(self, model_bytes: int) -> int | None:

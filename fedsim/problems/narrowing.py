@@ -31,6 +31,7 @@ from fedsim.problems.gradients.layers import (
     _Scale,
     damages_memory,
     is_altered,
+    normalises,
     sequence,
 )
 from fedsim.problems.gradients.restricted import UntraceableError
@@ -245,11 +246,11 @@ def _flattens(node: fx.Node) -> bool:
 
 def _traced(whole: Gradients, example: Tensor) -> Trace | None:
     """Return the manual layers of a class that has some. Unlike its ``forward``, they state no widths."""
-    module = whole.flat.module
-    if whole.trace is None and any(_is_own(part) and list(part.parameters()) for _, part in sequence(module)):
+    module, found = whole.flat.module, whole.trace
+    if found is None and any(_is_own(part) and list(part.parameters()) for _, part in sequence(module)):
         with suppress(UntraceableError):
-            return trace(module, whole.flat.layout, tuple(example.shape[1:]))
-    return whole.trace
+            found = trace(module, whole.flat.layout, tuple(example.shape[1:]))
+    return None if found is None or normalises(found.layers) else found  # norms are narrowed as modules of torch
 
 
 def _name_of(layer: ManualLayer) -> str:
@@ -303,7 +304,8 @@ class _Traced(nn.Module):
 def _with_module(whole: Gradients, module: nn.Module, factors: dict[str, float]) -> Gradients:
     """Return the gradients of a narrow module; ``factors`` multiply the outputs of its layers."""
     layers = whole.layers()
-    if layers is None or any(isinstance(x, nn.Conv2d) and damages_memory(x.weight, x.stride) for x in module.modules()):
+    is_unsafe = any(isinstance(x, nn.Conv2d) and damages_memory(x.weight, x.stride) for x in module.modules())
+    if layers is None or is_unsafe or normalises(layers):  # a narrow GroupNorm may have other groups
         return whole.with_module(module, None)
     return whole.with_module(module, Trace(_with_factors(layers, factors)))
 

@@ -127,6 +127,9 @@ GRADIENT_METHODS = ("gradient", "descend", "examples", "rows")
 """Methods that determine a client's gradients. If a user's subclass overrides one of them, :meth:`Supervised.chain` and
 :meth:`Supervised.stackable_module` return None, because the engines would not call the new method."""
 
+BEGAN_WITH_AUTOGRAD = "the run began with autograd"
+"""The reason that ``run.log`` gives after :func:`train_norms_by_autograd`."""
+
 
 class Supervised(LabelledProblem):
     """The mean loss of a torch module on labelled examples.
@@ -284,6 +287,8 @@ class Supervised(LabelledProblem):
     _output: int | str | None = None
     """The argument ``output``, which is kept apart for the same reason."""
     _fedsim_channels_last = False
+    _fedsim_norms_by_autograd = False
+    """Whether the run is resumed, and began without manual layers for BatchNorm and GroupNorm."""
     _fedsim_evaluates_train = False
     _fedsim_before_attack: tuple[Tensor, Tensor] | None = None
     """With ``evaluate_train``, ``train_x`` and ``train_y`` as they were before an attack has replaced them."""
@@ -404,7 +409,7 @@ class Supervised(LabelledProblem):
         added = dict.fromkeys(("_assistance", "_cost", "_module_gradients", "_label_fit", "_fedsim_entries"))
         if (gradients := vars(self).get("_module_gradients")) is None:
             return added
-        is_manual = gradients.manual is not None and gradients.trace is None
+        is_manual = gradients.manual is not None and gradients.trace is None and not gradients.normalises
         return added | {"_flat": gradients.flat, "_backend": gradients.manual if is_manual else gradients.flat}
 
     def __getstate__(self) -> dict[str, Any]:
@@ -532,6 +537,8 @@ class Supervised(LabelledProblem):
             else:
                 classes = self.outputs if self.targets == "classes" else None
                 gradients, obstacle = gradients.traced(self.train_x.dtype, classes)
+        if gradients.normalises and (obstacle := _setting_against_norms(self)):
+            gradients = replace(gradients, obstacle=obstacle, trace=None)
         self._module_gradients, self.computed_by = gradients, type(self).computed_by
         if self.chain() is None:  # otherwise faster engines train it
             self._module_gradients = gradients.without_autograd()
@@ -646,7 +653,9 @@ class Supervised(LabelledProblem):
         own = next((each for each in (self, self.spread) if needs_seeding(each)), None)
         doubt = "" if own is None else f"{type(own).__name__} is a class of your own"
         if self._module_gradients.manual is not None or self.chain() is not None:
-            return ThreadUse(doubt=doubt, cost=self._cost, draws=bool(doubt))
+            calls_module = self._module_gradients.flat.layout.statistics > 0  # for a batch of one
+            draws = bool(doubt) or (calls_module and self.draws_random_numbers)
+            return ThreadUse(doubt=doubt, cost=self._cost, draws=draws)
         reads = isinstance(self.train_x, Examples)
         return with_autograd(ThreadUse("", doubt, self._cost, self.draws_random_numbers, reads), self._module_gradients)
 
@@ -1186,6 +1195,19 @@ def use_encoding_of_server(problem: Supervised, encoding: Encoding) -> None:
 def choose_trained_weights(problem: Supervised, wanted: bool) -> None:
     """Say whether the next preparation of a model of peft trains the weights below its adapters."""
     problem._trains_below_adapters = wanted
+
+
+def train_norms_by_autograd(problem: object, wanted: bool) -> None:
+    """Say whether BatchNorm and GroupNorm keep a model from the manual layers after the next preparation."""
+    if isinstance(problem, Supervised) and wanted != problem._fedsim_norms_by_autograd:
+        problem._fedsim_norms_by_autograd = wanted
+
+
+def _setting_against_norms(problem: Supervised) -> str:
+    """Return what excludes manual layers for a model with BatchNorm or GroupNorm; empty if nothing does."""
+    if problem._fedsim_channels_last:  # a GPU trains such a model by autograd, where the setting must have its effect
+        return "of problem.channels_last"
+    return BEGAN_WITH_AUTOGRAD if problem._fedsim_norms_by_autograd else ""
 
 
 def keep_all_layers(problem: Supervised, wanted: bool) -> None:

@@ -37,6 +37,7 @@ from fedsim.runs.preparation.client_numbers import check_file_numbers
 from fedsim.runs.preparation.flops import device_traits
 from fedsim.runs.preparation.gpu import note_unused_gpu, watching_gpu
 from fedsim.runs.preparation.memory import check_disk, check_memory
+from fedsim.runs.preparation.norms import norm_traits
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
@@ -468,7 +469,7 @@ def identity_of(
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
     warn_of_stale_run(objects_of(sim))
-    identity |= device_traits(sim)
+    identity |= device_traits(sim) | norm_traits(sim.problem)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 

@@ -27,6 +27,7 @@ from fedsim.training.determinism import Determinism
 from fedsim.training.engines import ClosedForm, Vmapped, ZeroGradient
 from fedsim.training.interfaces import Engine, ProblemWithTrainer, Trainer
 from fedsim.training.native import NativeConvolution, NativeEngine, NativeLinear, instruction_sets, kernel_for
+from fedsim.training.native.normalisation import NativeNormalisation
 from fedsim.training.private import PrivateTrainer
 from fedsim.training.trainer import GroupTrainer
 
@@ -52,8 +53,8 @@ def trainer_for(
     chain of linear layers        GPU     in stacks by torch (``ClosedForm``), without the cost of autograd
     has a frozen backbone         any     task by task, from features that are computed once
     any other                     CPU     task by task, because a stack of such models would be slower.
-                                          C computes their linear layers (``NativeLinear``), and convolutions with
-                                          ReLU and pooling (``NativeConvolution``)
+                                          C computes their linear layers (``NativeLinear``), and convolutions and norms
+                                          with ReLU and pooling (``NativeConvolution``, ``NativeNormalisation``)
     module that vmap can run      GPU     in stacks (``Vmapped``), because one small model cannot keep a GPU busy;
                                           unless its examples affect each other, since stacks pad their batches
     any other                     GPU     task by task
@@ -139,14 +140,17 @@ def _on_device(problem: Problem, device: torch.device) -> Problem:
 
 
 def _with_layers_in_c(problem: Problem, kernel: str) -> _Gradients:
-    """Let C compute a problem's linear layers and convolutions, if it has such layers and ``kernel`` allows it."""
+    """Let C compute a problem's linear layers and all others that it can, if it has any and ``kernel`` allows it."""
     with_linear = problem.with_linear(NativeLinear)
     if with_linear is problem or kernel_for(kernel) != "native":
         return _Gradients(problem, problem.computed_by)
-    with_convolutions = with_linear.with_layers(NativeConvolution.put_into)
-    if with_convolutions is with_linear:
-        return _Gradients(with_linear, "torch, with linear layers in C")
-    return _Gradients(with_convolutions, "torch, with linear layers and convolutions in C")
+    problem, names = with_linear, ["linear layers"]
+    for name, layer in (("convolutions", NativeConvolution), ("normalisations", NativeNormalisation)):
+        converted = problem.with_layers(layer.put_into)
+        if converted is not problem:
+            problem = converted
+            names.append(name)
+    return _Gradients(problem, f"torch, with {' and '.join(names)} in C")
 
 
 def _read_by_task(problem: Problem, jobs: Mapping[str, LocalSGD]) -> NDArray[np.int64]:

@@ -165,6 +165,25 @@ static void convolution_case(int64_t channels, int64_t outputs, enum kind kind) 
     printf("convolution,%d,%d,kind=%d %llx 0\n", (int)channels, (int)outputs, kind, (unsigned long long)hash);
 }
 
+static void normalisation_case(int64_t registers, enum kind kind) {
+    begin();
+    const int64_t size = 2, channels = 8 * registers, height = 2 + below(4), width = 2 + below(4);
+    const int64_t is_batch = below(2), window = 1 + below(2), group = is_batch ? 1 : 1 << below(4);
+    const int64_t count = size * channels * height * width, moments = (is_batch ? 1 : size) * channels;
+    const int64_t results = size * channels * (height / window) * (width / window);
+    normalisation_t n = {size, channels, height, width, is_batch ? size : 1, group, window, 1e-5};
+    n.inputs = numbers(count, kind), n.weight = numbers(channels, ORDINARY), n.bias = numbers(channels, ORDINARY);
+    n.mean = array(moments, sizeof(float)), n.variance = array(moments, sizeof(float));
+    n.outputs = array(results, sizeof(float));
+    float *gradient = numbers(results, ORDINARY), *lower = array(count, sizeof *lower);
+    float *parameters = array(2 * channels, sizeof *parameters);
+    if (!normalise(&n, 1) || !normalise_back(&n, gradient, lower, parameters))
+        abort();
+    record(n.mean, moments), record(n.variance, moments), record(n.outputs, results), record(lower, count);
+    record(parameters, 2 * channels);
+    printf("normalisation,%d,kind=%d %llx 0\n", (int)channels, kind, (unsigned long long)hash);
+}
+
 int main(void) {
     protect_ends();
     for (const variant_t *variant = supported_variants(); variant->name; variant++) {
@@ -177,8 +196,10 @@ int main(void) {
                 layer_case(variant, width, 1 + below(13), size, 1 + size % (KINDS - 1));
                 training_case(variant, 1 + below(17), width, size, kind, size % RULES);
             }
-            for (enum kind kind = 0; kind < KINDS; kind++)
+            for (enum kind kind = 0; kind < KINDS; kind++) {
                 convolution_case(1 + below(9), width, kind);
+                normalisation_case(1 + width % 3, kind);
+            }
         }
         /* Sizes beyond SPAN, CHUNK, GROUP, BAND and LARGE; TIES makes the sums sparse. */
         layer_case(variant, 1043, 48, 73, ORDINARY);

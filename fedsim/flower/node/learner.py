@@ -43,6 +43,7 @@ from fedsim.flower.messages import (
     LOADER_KEY,
     MODEL_RULES,
     MODEL_TASK,
+    NORMS_BY_AUTOGRAD,
     SERVER,
     DataEncoding,
     DeploymentConfig,
@@ -55,7 +56,7 @@ from fedsim.problems.held_out import client_shares
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.pretrained.huggingface import Rules
 from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, at_task
-from fedsim.problems.supervised import Supervised, use_encoding_of_server
+from fedsim.problems.supervised import Supervised, train_norms_by_autograd, use_encoding_of_server
 from fedsim.runs.parts import owned_by
 from fedsim.runs.preparation.example_files import has_test_part
 from fedsim.runs.preparation.noise_level import choose_noise
@@ -218,7 +219,8 @@ def _encode_as_server(problem: Problem, config: DeploymentConfig, encoding: str,
 def _load_as_server(
     problem: Problem, assembly: Assembly, config: DeploymentConfig, pinned: Mapping[str, Any], rules: Rules | None
 ) -> None:
-    """Load the data and the model, with what the server has ``pinned`` of a pretrained one."""
+    """Load the data and the model, with what the server has ``pinned`` of the model."""
+    train_norms_by_autograd(problem, pinned.get(NORMS_BY_AUTOGRAD) is True)
     torch.set_num_threads(1)  # so that data and frozen weights have the bits that they have at the server
     model = getattr(problem, "model", None)
     name = str(config.config["model"].get("name"))

@@ -68,6 +68,7 @@ from fedsim.flower.messages import (
     MIRRORED,
     MODEL_RULES,
     MODEL_TASK,
+    NORMS_BY_AUTOGRAD,
     NUMBERS,
     PING,
     SAMPLES,
@@ -95,6 +96,7 @@ from fedsim.flower.server.rejections import Rejections
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.runs.preparation.norms import keeps_autograd
 from fedsim.training import TaskInput, TaskResult
 
 logger = logging.getLogger("fedsim")
@@ -287,6 +289,8 @@ class NodePool(Pool):
             pinned[MODEL_TASK] = task
         if getattr(interface, "pretrained_on", "") and not (interface.matches_head and interface.matches_prompts):
             pinned[MODEL_RULES] = interface.matches_head, interface.matches_prompts, interface.template_date
+        if keeps_autograd(problem):
+            pinned[NORMS_BY_AUTOGRAD] = True
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
 
     @override

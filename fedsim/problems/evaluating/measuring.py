@@ -32,7 +32,7 @@ from fedsim.problems.evaluating.in_copies import forwards_in_copies
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients, input_gradient
-from fedsim.problems.gradients.layers import begins_with_weights
+from fedsim.problems.gradients.layers import begins_with_weights, with_running_statistics
 from fedsim.problems.scoring.label_fit import LabelFit, evaluated_metric
 from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches, tried_columns
 from fedsim.problems.scoring.predictions import Predictions
@@ -170,7 +170,8 @@ class Evaluator:
             forward = with_features or (lambda each, inputs, targets: call(each.module, inputs, targets))
             return partial(forwards_in_copies, flat, forward, self.assistance, self.cost)
         if layers is not None and any(len(shape) == 4 for shape in flat.layout.shapes):  # convolutions
-            module, call = layers_forward(self.assistance.kernel(layers), flat.layout.split(values)), ModuleCall()
+            fused = self.assistance.kernel(with_running_statistics(layers))
+            module, call = layers_forward(fused, flat.layout.split(values)), ModuleCall()
         if layers is not None and begins_with_weights(layers):  # a copy would take as long as a small model
             call = replace(call, copies=False)
         return lambda batches: forwards_in_threads(module, call, batches, self.assistance.threads, self.cost)

@@ -39,6 +39,7 @@ from fedsim.problems.gradients.layers import (
     _LogSoftmax,
     chain_layers,
     manual_layers,
+    normalises,
     sequence,
 )
 from fedsim.problems.gradients.restricted import UntraceableError
@@ -102,6 +103,11 @@ class Gradients:
         if self.trace is not None:
             return list(self.trace.layers)
         return manual_layers(self.flat.module, self.flat.layout, self.shape)
+
+    @property
+    def normalises(self) -> bool:
+        """Whether the :meth:`layers` have BatchNorm or GroupNorm."""
+        return normalises(self.layers() or ())
 
     def linear_layers(self) -> tuple[ChainLayer, ...] | None:
         """Return the layers if they make a chain with a loss that engines have; None otherwise."""
@@ -175,9 +181,18 @@ class Gradients:
         call = flat.call if device.type == "cpu" else flat.call.on_gpu(module)
         there = FlatModule(module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, call)
         other = replace(self, flat=there, manual=None, features=copy.copy(self.features))
-        return other if self.manual is None else other.without_autograd()  # not by layers in C
+        if self.manual is None or (device.type != "cpu" and other.normalises):  # on a GPU, autograd has cuDNN's code
+            return other
+        return other.without_autograd()  # not by layers in C
 
     # ---- training --------------------------------------------------------------------------------
+
+    def _computing(self, targets: Tensor, objective: Objective | None) -> ManualSequential | None:
+        """Return the manual layers if they compute a step; None if autograd does."""
+        # One example may have no variance for BatchNorm. `Batch.forward` then uses the running statistics.
+        if objective is not None or (len(targets) == 1 and self.flat.layout.statistics):
+            return None
+        return self.manual
 
     def gradient(
         self, x: Tensor, inputs: Any, targets: Tensor, seed: int | None, objective: Objective | None = None
@@ -186,9 +201,9 @@ class Gradients:
         if not len(targets):
             return torch.zeros_like(x)
         with _aligned(x) as aligned:
-            if self.manual is None or objective is not None:
+            if (manual := self._computing(targets, objective)) is None:
                 return self.flat.gradient(aligned, inputs, targets, seed, objective)
-            return self.manual.gradient(aligned, inputs, targets, seed)
+            return manual.gradient(aligned, inputs, targets, seed)
 
     def gradient_parts(
         self, x: Tensor, inputs: Any, targets: Tensor, seed: int | None, objective: Objective | None = None
@@ -206,10 +221,10 @@ class Gradients:
         if not len(targets):
             return
         with _aligned(x) as aligned:
-            if self.manual is None or objective is not None:
+            if (manual := self._computing(targets, objective)) is None:
                 self.flat.descend(aligned, inputs, targets, lr, seed, objective)
             else:
-                self.manual.descend(aligned, inputs, targets, lr, seed)
+                manual.descend(aligned, inputs, targets, lr, seed)
 
     def by_autograd(
         self, x: Tensor, inputs: Any, targets: Tensor, seed: int | None, objective: Objective | None,

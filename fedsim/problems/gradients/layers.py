@@ -29,7 +29,10 @@ from fedsim.problems.torch_modules.modules import global_hooks
 Kind = TypeVar("Kind", bound=nn.Module)
 
 Views = dict[str, Tensor]
-"""The parameters, or their gradients, by name; each tensor is a view of one flat vector."""
+"""The parameters and running statistics, or their gradients, by name; each tensor is a view of one flat vector."""
+
+NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.GroupNorm)
+"""The layers of torch that a :class:`Normalisation` computes."""
 
 
 # ---- Layers with a forward and a backward pass --------------------------------------------------------
@@ -240,8 +243,105 @@ class _ChannelDropout(_Dropout):
         return (*inputs.shape[:2], 1, 1)
 
 
-class PooledConvolution(ManualLayer):
-    """A convolution of stride 1, ReLU and 2x2 max-pooling as one layer, which other code can compute with less work.
+@dataclass(eq=False)
+class Normalisation(ManualLayer):
+    """BatchNorm, or with ``groups`` GroupNorm. In training, a forward pass updates the statistics in its ``views``."""
+
+    weight: str | None
+    bias: str | None
+    """Names of the parameters ``[channels]``; None for one that the layer lacks."""
+    eps: float
+    groups: int | None = None
+    statistics: tuple[str, ...] = ()
+    """Names of the running mean and variance; empty for GroupNorm."""
+    momentum: float = 0.0
+    training: bool = True
+    """False to normalise by the running statistics. There is no backward pass then."""
+
+    @property
+    def names(self) -> list[str]:
+        """Names of the parameters and running statistics."""
+        return [name for name in (self.weight, self.bias, *self.statistics) if name is not None]
+
+    def forward(self, views: Views, inputs: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
+        """Return the output ``[n, channels, ...]``, and the input with its means and reciprocal deviations."""
+        weight, bias = (None if name is None else views[name] for name in (self.weight, self.bias))
+        if self.groups is None:
+            mean, variance = (views[name] for name in self.statistics)
+            output, *moments = torch.native_batch_norm(
+                inputs, weight, bias, mean, variance, self.training, self.momentum, self.eps
+            )
+            return output, (inputs, weight, moments)
+        # With the channels last, torch would compute a variance from the mean of squares, which is less precise.
+        rows = inputs.reshape(*inputs.shape[:2], -1).contiguous()
+        output, *moments = torch.native_group_norm(rows, weight, bias, *rows.shape, self.groups, self.eps)
+        output = output.view(inputs.shape)
+        return to_channels_last(output) if output.ndim == 4 else output, (rows, weight, moments)
+
+    def backward(self, views: Views, saved: Any, gradient: Tensor, writer: GradientWriter, needed: bool) -> Tensor:
+        """Return the gradient with respect to the input."""
+        inputs, weight, moments = saved
+        wanted = [True, self.weight is not None, self.bias is not None]
+        if self.groups is None:
+            below, *of_parameters = torch.ops.aten.native_batch_norm_backward(
+                gradient, inputs, weight, None, None, *moments, True, self.eps, wanted
+            )
+        else:
+            rows = gradient.reshape(inputs.shape).contiguous()
+            below, *of_parameters = torch.ops.aten.native_group_norm_backward(
+                rows, inputs, *moments, weight, *inputs.shape, self.groups, wanted
+            )
+        self.write_gradients(writer, *of_parameters)
+        input_gradient: Tensor = below.view(gradient.shape)
+        return input_gradient
+
+    def write_gradients(self, writer: GradientWriter, weight: Tensor, bias: Tensor) -> None:
+        """Write the gradients of the parameters, and zeros as those of the running statistics."""
+        if self.weight is not None:
+            writer.write(self.weight, weight)
+        if self.bias is not None:
+            writer.write(self.bias, bias)
+        if not writer.keep:
+            for name in self.statistics:
+                writer.views[name].zero_()
+
+
+def normalises(layers: Iterable[ManualLayer]) -> bool:
+    """Return whether there is a :class:`Normalisation` among layers that are not fused yet."""
+    return any(isinstance(each, Normalisation) for each in layers)
+
+
+def with_running_statistics(layers: Iterable[ManualLayer]) -> list[ManualLayer]:
+    """Return layers that are not fused yet, with BatchNorm as it is in evaluation."""
+    return [
+        replace(each, training=False) if isinstance(each, Normalisation) and each.statistics else each
+        for each in layers
+    ]
+
+
+class FusedLayers(ManualLayer):
+    """Several layers as one, which other code can compute with less work."""
+
+    def __init__(self, parts: Sequence[ManualLayer]) -> None:
+        self.parts = parts
+
+    def forward(self, views: Views, inputs: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
+        """Return the output of the last part, and what the parts have saved."""
+        saved = []
+        for part in self.parts:
+            inputs, for_backward = part.forward(views, inputs, generator)
+            saved.append(for_backward)
+        return inputs, saved
+
+    def backward(self, views: Views, saved: Any, gradient: Tensor, writer: GradientWriter, needed: bool) -> Tensor:
+        """Return the gradient with respect to the input of the first part."""
+        for position, part in reversed(list(enumerate(self.parts))):
+            gradient = part.backward(views, saved[position], gradient, writer, needed or position > 0)
+        return gradient
+
+
+class PooledConvolution(FusedLayers):
+    """A convolution of stride 1, ReLU and 2x2 max-pooling.
 
     Args:
         parts: the three layers, the convolution first.
@@ -249,7 +349,8 @@ class PooledConvolution(ManualLayer):
 
     def __init__(self, parts: Sequence[ManualLayer]) -> None:
         assert isinstance(parts[0], _Conv2d)
-        self.parts, self.weight, self.bias, self.padding = parts, parts[0].weight, parts[0].bias, parts[0].settings[1]
+        super().__init__(parts)
+        self.weight, self.bias, self.padding = parts[0].weight, parts[0].bias, parts[0].settings[1]
 
     @classmethod
     def put_into(cls, layers: Sequence[ManualLayer]) -> list[ManualLayer]:
@@ -261,29 +362,27 @@ class PooledConvolution(ManualLayer):
                 result[-3:] = [cls(result[-3:])]
         return result
 
-    def forward(self, views: Views, inputs: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
-        """Return the pooled images, and what the parts have saved."""
-        saved = []
-        for part in self.parts:
-            inputs, for_backward = part.forward(views, inputs, generator)
-            saved.append(for_backward)
-        return inputs, saved
-
-    def backward(self, views: Views, saved: Any, gradient: Tensor, writer: GradientWriter, needed: bool) -> Tensor:
-        """Return the gradient with respect to the input of the convolution."""
-        for position, part in reversed(list(enumerate(self.parts))):
-            gradient = part.backward(views, saved[position], gradient, writer, needed or position > 0)
-        return gradient
-
 
 def _is_pooled_convolution(first: ManualLayer, *others: ManualLayer) -> bool:
     """Whether three layers are a :class:`PooledConvolution`. The order of ReLU and pooling makes no difference."""
-    pools = [each.settings for each in others if isinstance(each, _MaxPool2d)]
-    has_relu = any(isinstance(each, _Activation) and each.name == "relu" for each in others)
-    if not (isinstance(first, _Conv2d) and first.groups == 1 and has_relu and pools):
+    if not (isinstance(first, _Conv2d) and first.groups == 1):
         return False
-    (stride, _, dilation), (size, pool_stride, padding, pool_dilation, ceil_mode) = first.settings, pools[0]
-    wanted = [(stride, 1), (dilation, 1), (size, 2), (pool_stride, 2), (padding, 0), (pool_dilation, 1)]
+    stride, _, dilation = first.settings
+    is_dense = {*np.ravel(stride), *np.ravel(dilation)} == {1}
+    return is_dense and any(map(is_relu, others)) and any(map(halves_images, others))
+
+
+def is_relu(layer: ManualLayer) -> bool:
+    """Return whether a layer is ReLU."""
+    return isinstance(layer, _Activation) and layer.name == "relu"
+
+
+def halves_images(layer: ManualLayer) -> bool:
+    """Return whether a layer is ``MaxPool2d(2)``."""
+    if not isinstance(layer, _MaxPool2d):
+        return False
+    size, stride, padding, dilation, ceil_mode = layer.settings
+    wanted = [(size, 2), (stride, 2), (padding, 0), (dilation, 1)]
     return not ceil_mode and all(set(np.ravel(sides)) == {number} for sides, number in wanted)
 
 
@@ -314,7 +413,7 @@ class ManualSequential:
         """Compute the gradient ``[d]`` of the loss.
 
         Args:
-            parameters: the parameters ``[d]``.
+            parameters: the parameters and running statistics ``[d]``; the latter are updated in place.
             inputs: the examples ``[n, ...]``.
             labels: their classes ``[n]``.
             seed: a seed for dropout; None if there is no dropout.
@@ -353,13 +452,13 @@ class ManualSequential:
 def manual_layers(module: nn.Module, layout: Layout, shape: tuple[int, ...]) -> list[ManualLayer] | None:
     """Convert a torch module to manual layers.
 
-    The module must be a sequence of ``Conv2d``, ``MaxPool2d``, ``Linear``, ``ReLU``, ``Tanh``, ``Dropout`` and
-    ``Flatten``. For other modules, the result is None.
+    The module must be a sequence of ``Conv2d``, ``MaxPool2d``, ``Linear``, ``ReLU``, ``Tanh``, ``Dropout``,
+    ``Flatten`` and the ``NORMS``. For other modules, the result is None.
 
     Args:
         module: a module from examples to logits.
-        layout: names and shapes of the parameters in a flat vector. The result is None if the layout lacks a parameter
-            of the module, or if two layers share a parameter.
+        layout: names and shapes of the parameters and running statistics in a flat vector. The result is None if the
+            layout lacks one of the module's, or if two layers share one.
         shape: shape of one example.
     """
     unused_names, dimensions = set(layout.names), len(shape)
@@ -367,6 +466,7 @@ def manual_layers(module: nn.Module, layout: Layout, shape: tuple[int, ...]) -> 
     for name, part in sequence(module):
         prefix = f"{name}." if name else ""
         names = {prefix + each for each, _ in part.named_parameters(recurse=False)}
+        names.update(running_statistics(prefix, part))
         if is_altered(part) or not names <= unused_names:
             return None
         unused_names -= names
@@ -420,6 +520,8 @@ def _manual_layer(prefix: str, part: nn.Module, dimensions: int, previous: Manua
         if part.padding_mode != "zeros" or isinstance(part.padding, str) or damages_memory(part.weight, part.stride):
             return None
         return _Conv2d(f"{prefix}weight", bias, part)
+    if type(part) in NORMS and not fault_of_norm(part):
+        return _normalisation(prefix, part, bias)
     if _is_exactly(part, nn.MaxPool2d) and dimensions == 3 and not part.return_indices:
         return _MaxPool2d(part)
     if _is_exactly(part, nn.Flatten) and (part.start_dim, part.end_dim) == (1, -1):
@@ -428,8 +530,33 @@ def _manual_layer(prefix: str, part: nn.Module, dimensions: int, previous: Manua
         return _Dropout(part.p)
     if _is_exactly(part, nn.ReLU):
         # ReLU may overwrite its input if the previous layer does not need its output in the backward pass.
-        return _Activation("relu", in_place=isinstance(previous, (LinearLayer, _Conv2d)))
+        return _Activation("relu", in_place=isinstance(previous, (LinearLayer, _Conv2d, Normalisation)))
     return _Activation("tanh") if _is_exactly(part, nn.Tanh) else None
+
+
+def _normalisation(prefix: str, part: Any, bias: str | None) -> Normalisation:
+    weight = None if part.weight is None else f"{prefix}weight"
+    if isinstance(part, nn.GroupNorm):
+        return Normalisation(weight, bias, part.eps, part.num_groups)
+    return Normalisation(weight, bias, part.eps, None, running_statistics(prefix, part), part.momentum)
+
+
+def running_statistics(prefix: str, part: nn.Module) -> tuple[str, ...]:
+    """Return the names of BatchNorm's running mean and variance; nothing for other layers."""
+    if isinstance(part, (nn.BatchNorm1d, nn.BatchNorm2d)):
+        return f"{prefix}running_mean", f"{prefix}running_var"
+    return ()
+
+
+def fault_of_norm(part: nn.Module) -> str:
+    """Return why a layer of the ``NORMS`` needs autograd, as a predicate for its name; empty if it does not."""
+    if not isinstance(part, (nn.BatchNorm1d, nn.BatchNorm2d)):
+        return ""
+    if not part.track_running_stats:
+        return "has no running statistics"
+    if not part.training:
+        return "is in evaluation mode during training"
+    return "has momentum=None" if part.momentum is None else ""
 
 
 def damages_memory(weight: Tensor, strides: Iterable[int]) -> bool:

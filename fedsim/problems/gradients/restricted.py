@@ -25,7 +25,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from fedsim.problems.gradients.layers import is_altered
+from fedsim.problems.gradients.layers import NORMS, is_altered
 from fedsim.problems.torch_modules.instructions import CONSTRUCTS
 
 __all__: list[str] = []
@@ -43,6 +43,8 @@ PLAIN_LAYERS = (
     nn.Identity, nn.ReLU, nn.Tanh, nn.MaxPool2d, nn.Flatten, nn.Dropout, nn.Dropout2d, nn.LogSoftmax,
 )  # fmt: skip
 """Layers whose ``forward`` only calls a function of torch."""
+
+WEIGHTED_LAYERS = (nn.Linear, nn.Conv2d, *NORMS)
 
 CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
@@ -102,8 +104,8 @@ class Restricted(ABC):
         self.training = training
 
     @abstractmethod
-    def call_layer(self, layer: nn.Linear | nn.Conv2d, inputs: Any) -> Any:
-        """Return the output of a layer with parameters."""
+    def call_layer(self, layer: nn.Module, inputs: Any) -> Any:
+        """Return the output of one of the ``WEIGHTED_LAYERS``."""
 
     @abstractmethod
     def call_function(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -112,7 +114,7 @@ class Restricted(ABC):
     def call_module(self, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a module's ``forward``."""
         self.check(module)
-        if isinstance(module, (nn.Linear, nn.Conv2d)):
+        if isinstance(module, WEIGHTED_LAYERS):
             return self.call_layer(module, *args, **kwargs)
         return _Module(self, module).forward(*args, **kwargs)
 
@@ -122,7 +124,7 @@ class Restricted(ABC):
         base = next(each for each in kind.__mro__ if each.__module__.startswith("torch."))
         if is_altered(module):
             refuse(f"{name} has a hook, a parametrisation or an assigned forward")
-        if kind not in (nn.Linear, nn.Conv2d, *PLAIN_LAYERS) and base not in (nn.Module, *CONTAINERS):
+        if kind not in (*WEIGHTED_LAYERS, *PLAIN_LAYERS) and base not in (nn.Module, *CONTAINERS):
             refuse(f"the layer {name} is a {'' if kind is base else 'subclass of '}{base.__name__}")
         for method in FIXED_METHODS:
             if vars(module).get(method) or getattr(kind, method, None) is not getattr(base, method, None):

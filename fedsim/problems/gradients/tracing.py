@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx, nn
+from torch.func import functional_call
 from torch.nn import functional
 from typing_extensions import override
 
@@ -21,7 +22,7 @@ from fedsim.core.vectors import Layout
 from fedsim.problems.gradients.layers import (
     GradientWriter,
     ManualLayer,
-    _Activation,
+    Normalisation,
     _ChannelDropout,
     _Dropout,
     _Flatten,
@@ -29,7 +30,10 @@ from fedsim.problems.gradients.layers import (
     _manual_layer,
     _MaxPool2d,
     _Reshape,
+    fault_of_norm,
     is_altered,
+    is_relu,
+    running_statistics,
     to_channels_last,
 )
 from fedsim.problems.gradients.restricted import Restricted, Size, UntraceableError, refuse
@@ -43,7 +47,7 @@ TRIAL_TOLERANCE = 0.01
 
 
 class Trace(NamedTuple):
-    """The layers of a module in training. Without dropout, they are its layers in evaluation."""
+    """The layers of a module in training. Those of evaluation lack dropout, and use the running statistics."""
 
     layers: list[ManualLayer]
     output_shape: tuple[int, ...] = ()
@@ -65,7 +69,7 @@ def trace(module: nn.Module, layout: Layout, shape: tuple[int, ...]) -> Trace:
 
     Args:
         module: a module from examples of floats to outputs.
-        layout: names and shapes of its trained parameters.
+        layout: names and shapes of its trained parameters and running statistics.
         shape: shape of one example.
 
     Raises:
@@ -93,12 +97,14 @@ def _settings(layers: list[ManualLayer]) -> list[Any]:
 
 def _agrees_with_autograd(module: nn.Module, layout: Layout, layers: list[ManualLayer], inputs: Tensor) -> bool:
     """Return whether the layers have the module's outputs, and its gradient of a random linear function of these."""
-    views: dict[str, Tensor] = {name: module.get_parameter(name) for name in layout.names}
+    buffers = {name: each.clone() for name, each in module.named_buffers()}  # both passes change running statistics
+    parameters = {name: module.get_parameter(name) for name in layout.names if name not in buffers}
+    views = {name: each.clone() for name, each in buffers.items()} | parameters
     with torch_seeded(0), torch.enable_grad():
-        expected = module(inputs.clone())
+        expected = functional_call(module, buffers, inputs.clone())
         factors = torch.randn_like(expected)
         # With `grad_outputs` in place of the sum, torch would take a second to import sympy.
-        gradients = torch.autograd.grad((expected * factors).sum(), list(views.values()))
+        gradients = torch.autograd.grad((expected * factors).sum(), list(parameters.values()))
     with torch.no_grad():
         generator, saved = torch.Generator().manual_seed(0), []
         output = to_channels_last(inputs) if inputs.ndim == 4 else inputs
@@ -109,7 +115,8 @@ def _agrees_with_autograd(module: nn.Module, layout: Layout, layers: list[Manual
         writer = GradientWriter(layout.split(written), 0.0, 1.0)
         for position, layer in reversed(list(enumerate(layers))):
             factors = layer.backward(views, saved.pop(), factors, writer, needed=position > 0)
-        pairs = (output, expected), (written, torch.cat([each.flatten() for each in gradients]))
+        flat = torch.cat([*(each.flatten() for each in gradients), inputs.new_zeros(layout.statistics)])
+        pairs = (output, expected), (written, flat)
         return all(a.shape == b.shape and (a - b).norm() <= TRIAL_TOLERANCE * b.norm() for a, b in pairs)
 
 
@@ -159,14 +166,22 @@ class _Tracer(Restricted, fx.proxy.TracerBase):  # type: ignore[misc]
         return Trace(self.layers, tuple(output.shape[1:]))
 
     @override
-    def call_layer(self, layer: nn.Linear | nn.Conv2d, inputs: Any) -> Any:
+    def call_layer(self, layer: nn.Module, inputs: Any) -> Any:
         self._check_latest(inputs)
         path = self.names[id(layer)]
         prefix = f"{path}." if path else ""
-        for kind in ("weight",) if layer.bias is None else ("weight", "bias"):
+        if fault := fault_of_norm(layer):
+            refuse(f"the layer {self.name_of(layer)} {fault}")
+        for kind in ("weight", "bias"):
             name, parameter = prefix + kind, getattr(layer, kind)
+            if parameter is None:
+                continue
             if name not in self.unused or type(parameter) is not nn.Parameter:
                 refuse(f"{name} is {'shared or no plain parameter' if parameter.requires_grad else 'frozen'}")
+            self.unused.remove(name)
+        for name in running_statistics(prefix, layer):
+            if name not in self.unused:
+                refuse(f"{name} is shared, or training does not change it")
             self.unused.remove(name)
         return self._append("call_module", path, self._converted(_with_numeric_padding(layer), prefix))
 
@@ -200,9 +215,11 @@ class _Tracer(Restricted, fx.proxy.TracerBase):  # type: ignore[misc]
         if isinstance(last, _LogSoftmax):
             refuse("log_softmax is not the last operation")
         # Dropout of whole channels gives the same after ReLU and pooling, which can then be fused with the convolution.
-        commutes = isinstance(layer, _MaxPool2d) or (isinstance(layer, _Activation) and layer.name == "relu")
+        commutes = isinstance(layer, _MaxPool2d) or is_relu(layer)
         self.layers.insert(len(self.layers) - (commutes and isinstance(last, _ChannelDropout)), layer)
-        example = layer.forward(self.parameters, self.latest._example, torch.Generator())[0]
+        example = self.latest._example
+        if not isinstance(layer, Normalisation):  # which keeps the shape, and would change the module's statistics
+            example = layer.forward(self.parameters, example, torch.Generator())[0]
         self.latest = _Value(self, self.graph.create_node(kind, target, (self.latest.node,)), example)
         return self.latest
 

@@ -38,6 +38,7 @@ from fedsim.runs.preparation.client_numbers import check_client_numbers
 from fedsim.runs.preparation.devices import name_clients
 from fedsim.runs.preparation.endless import check_endless
 from fedsim.runs.preparation.flops import prepare_flops
+from fedsim.runs.preparation.norms import choose_norms
 from fedsim.runs.preparation.privacy import inherit_privacy, prepare_privacy
 from fedsim.runs.preparation.server_examples import prepare_server_examples
 from fedsim.runs.preparation.step_times import time_local_rule
@@ -121,6 +122,7 @@ def connect(setup: Setup) -> dict[str, Any]:
     with _seeded_for_preparation(randomness):
         if not setup.is_loaded:
             _choose_trained(problem, strategy)
+            choose_norms(problem, setup.resumed)
             prepare_encoded(problem, clients, randomness, setup.initial, setup.resumed)
         name_clients(problem, setup.system, strategy, clients)
         setup.system.prepare(clients, randomness, problem.class_counts)

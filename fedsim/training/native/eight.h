@@ -11,6 +11,7 @@ typedef __m256 eight_t;
 #define eight_store _mm256_storeu_ps
 #define eight_lane(x, lane) (x)[lane]
 #define eight_add _mm256_add_ps
+#define eight_subtract _mm256_sub_ps
 #define eight_multiply _mm256_mul_ps
 /* x * y + z, rounded once. */
 #define eight_multiply_add _mm256_fmadd_ps

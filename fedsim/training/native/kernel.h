@@ -69,6 +69,7 @@ static void add_loss(double *total, const scratch_t *scratch, const float *scale
 #endif
 
 #include "convolution.h"
+#include "normalisation.h"
 
 /* The functions that are compiled for every instruction set. */
 typedef struct {

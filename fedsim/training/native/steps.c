@@ -332,6 +332,48 @@ static PyObject *convolution_backward(PyObject *module, PyObject *args) {
     return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
 }
 
+/* ---- normalisations ---------------------------------------------------------------------------------- */
+
+static int read_normalisation(PyObject *tuple, void *result) {
+    long long n[7];
+    double eps;
+    unsigned long long at[6];
+    if (!supported_variants()->name)
+        return PyErr_SetString(PyExc_ValueError, "this machine has neither AVX2 nor NEON"), 0;
+    if (!PyArg_ParseTuple(tuple, "(LLLL)(LLL)d(KKKKKK)", n, n + 1, n + 2, n + 3, n + 4, n + 5, n + 6, &eps, at, at + 1,
+                          at + 2, at + 3, at + 4, at + 5))
+        return 0;
+    *(normalisation_t *)result = (normalisation_t){n[0], n[1], n[2], n[3], n[4], n[5], n[6], eps,
+                                                   (float *)(uintptr_t)at[0], (float *)(uintptr_t)at[1],
+                                                   (float *)(uintptr_t)at[2], (float *)(uintptr_t)at[3],
+                                                   (float *)(uintptr_t)at[4], (float *)(uintptr_t)at[5]};
+    return 1;
+}
+
+static PyObject *normalisation_forward(PyObject *module, PyObject *args) {
+    normalisation_t n;
+    int measures, has_memory;
+    if (!PyArg_ParseTuple(args, "O&p", read_normalisation, &n, &measures))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS;
+    has_memory = normalise(&n, measures);
+    Py_END_ALLOW_THREADS;
+    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
+}
+
+static PyObject *normalisation_backward(PyObject *module, PyObject *args) {
+    normalisation_t n;
+    unsigned long long gradient, below, parameters;
+    int has_memory;
+    if (!PyArg_ParseTuple(args, "O&KKK", read_normalisation, &n, &gradient, &below, &parameters))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS;
+    has_memory = normalise_back(&n, (const float *)(uintptr_t)gradient, (float *)(uintptr_t)below,
+                                (float *)(uintptr_t)parameters);
+    Py_END_ALLOW_THREADS;
+    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
+}
+
 static PyMethodDef methods[] = {
     {"variants", variants, METH_NOARGS, "Names of the instruction sets this machine has, the fastest first."},
     {"chain", chain, METH_VARARGS,
@@ -358,6 +400,10 @@ static PyMethodDef methods[] = {
      "convolution_forward(convolution, inputs, bias): see convolution_t, images_t and convolve()."},
     {"convolution_backward", convolution_backward, METH_VARARGS,
      "convolution_backward(convolution, inputs, gradient, below, weight_gradient, bias_gradient): see convolve_back()."},
+    {"normalisation_forward", normalisation_forward, METH_VARARGS,
+     "normalisation_forward(normalisation, measures): see normalisation_t and normalise()."},
+    {"normalisation_backward", normalisation_backward, METH_VARARGS,
+     "normalisation_backward(normalisation, gradient, below, parameters): see normalise_back()."},
     {NULL, NULL, 0, NULL},
 };
 
