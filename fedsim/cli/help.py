@@ -191,20 +191,20 @@ def _studies() -> str:
 
 
 def _show_runs(directory: str) -> int:
-    """Print a line for each run in a folder, including unfinished runs and the waiting members of sweeps."""
+    """Print a line for each run in a folder, including unfinished runs and the waiting runs of sweeps."""
     from fedsim.runs.loading import run_statuses, without_results
 
     runs = load_all([directory], unfinished=True)
     sweeps = sorted(each.parent for each in Path(directory).rglob("index.parquet"))
-    members = {each / name: status for each in sweeps for name, status in without_results(each).items()}
-    if not runs and not members:
+    unstarted = {each / name: status for each in sweeps for name, status in without_results(each).items()}
+    if not runs and not unstarted:
         raise ConfigError(f"{directory}: is no group, and there is no run in this folder")
     for run, status in zip(runs, run_statuses(runs), strict=True):
         try:
             print(run.describe() + ("; failed, see its run.log" if status == "failed" else ""))
         except (FedsimError, LookupError, TypeError, ValueError, AttributeError):
             print_warning(f"{run.path}: its summary is missing or cannot be read")
-    for path, status in members.items():
+    for path, status in unstarted.items():
         print(one_line(f"{path}: {'failed before its start' if status == 'failed' else 'waiting'}"))
     return 0
 

@@ -165,7 +165,7 @@ def has_run(path: Path, files: Sequence[str]) -> bool:
 
 
 def member_statuses(folder: Path) -> dict[str, str]:
-    """Return the status of each member of a sweep, by name; empty for other folders."""
+    """Return the status of each run of a sweep, by name; empty for other folders."""
     try:
         table = read_part(folder / "index.parquet")
         pairs = zip(table.column("member").to_pylist(), table.column("status").to_pylist(), strict=True)
@@ -193,7 +193,7 @@ def run_statuses(runs: Sequence[Run]) -> list[str]:
 
 
 def without_results(folder: Path) -> dict[str, str]:
-    """Return the status of the members of a sweep that have no run directory, by name; empty for other folders."""
+    """Return the status of the runs of a sweep that have no run directory, by name; empty for other folders."""
     return {
         name: status
         for name, status in member_statuses(folder).items()

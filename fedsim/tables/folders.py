@@ -52,8 +52,8 @@ def _runs_below(root: Path) -> list[Run]:
             print_warning(f"{folder}: is an unfinished study; its tuning runs are left out, see {folder / 'tuning'}")
             subfolders.remove("tuning")
         elif "index.parquet" in files and (missing := loading.without_results(folder)):
-            members = ", ".join(f"{member} ({status})" for member, status in missing.items())
-            print_warning(f"{folder}: has no files of {members}")
+            names = ", ".join(f"{name} ({status})" for name, status in missing.items())
+            print_warning(f"{folder}: has no files of {names}")
     return [*loading.load_all(paths, unfinished=True), *of_studies]
 
 

@@ -113,7 +113,7 @@ class MlFlow(Tracker):
         if (found := self._client.get_experiment_by_name(name)) is None:
             try:
                 return self._client.create_experiment(name)
-            except MlflowException:  # another member of the sweep may have been faster
+            except MlflowException:  # another run of the sweep may have been faster
                 if (found := self._client.get_experiment_by_name(name)) is None:
                     raise
         return found.experiment_id
@@ -167,7 +167,7 @@ def _flat(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _one_at_a_time(uri: str) -> Iterator[None]:
-    """Lock the folder of an SQLite store. MLflow fails if two members of a sweep create its tables at the same time."""
+    """Lock the folder of an SQLite store. MLflow fails if two runs of a sweep create its tables at the same time."""
     with contextlib.ExitStack() as stack:
         if uri.startswith("sqlite:///"):
             folder = Path(uri.removeprefix("sqlite:///")).parent

@@ -194,7 +194,7 @@ class TensorBoard(Tracker):
             target = board / name
             target.mkdir(parents=True, exist_ok=True)
             if not any(target.glob("events.out.tfevents.*")):
-                with contextlib.suppress(FileExistsError):  # members of a sweep start at the same time
+                with contextlib.suppress(FileExistsError):  # runs of a sweep start at the same time
                     write_new(target / _OWNER_FILE, [owner])
                     break
             with contextlib.suppress(OSError), open_plain(target / _OWNER_FILE) as file:

@@ -61,7 +61,7 @@ VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "s
 
 OF_MODULE = ("the frozen weights", "the hub's commit", "transformers", "peft", "tokenizers", *GPU_KEYS)
 """Entries that are only compared if both identities have them. Runs of earlier releases lack them, and so do the
-members of a sweep before their modules are built, and a process whose Ray workers alone have GPUs."""
+runs of a sweep before their modules are built, and a process whose Ray workers alone have GPUs."""
 
 PROCESSOR = ("instruction_set", "matrix_products", "machine")
 """Keys of :func:`arithmetic` that describe the processor."""
@@ -204,7 +204,7 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
 def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dict[str, Any]:
     """Return an identity whose hash of the code covers the same files of the user as that of a stored run.
 
-    A sweep compares runs before their data are prepared, and after it has imported the code of all its members. So it
+    A sweep compares runs before their data are prepared, and after it has imported the code of all its runs. So it
     has imported other files than each run has. A new import changes the importing file, which is compared.
     """
     files = stored.get("own_code")
