@@ -183,7 +183,7 @@ def simulate(
     )  # fmt: skip
     setup = _checked_setup(given, has_config=config is not None)
     tracker, checkpoint = tracker or Tracker(), checkpoint or CheckpointSchedule()
-    output = _Output(out, overwrite, resume, allow_changes, checkpoint)
+    output = _Destination(out, overwrite, resume, allow_changes, checkpoint)
     tracker.check(output.path)
 
     record = RecordMaker(setup, config)
@@ -220,7 +220,7 @@ def simulate(
                 return run_recorded(sim, recorder, tracker, watch, output.resume)
 
 
-class _Output(NamedTuple):
+class _Destination(NamedTuple):
     """The arguments of :func:`simulate` that say where and how the run is stored."""
 
     out: Path | Callable[[], Path] | None
@@ -341,8 +341,8 @@ def _stored_settings(
 
 
 def _plan_resume(
-    output: _Output, sim: Simulation, settings: Mapping[str, Any], identity: dict[str, Any], is_script: bool
-) -> tuple[_Output, dict[str, Any]]:
+    output: _Destination, sim: Simulation, settings: Mapping[str, Any], identity: dict[str, Any], is_script: bool
+) -> tuple[_Destination, dict[str, Any]]:
     """Check that a stopped run can go on, and return where it is stored and with which identity.
 
     If the checkpoints of an old release cannot be continued, the run is computed again in another folder.
