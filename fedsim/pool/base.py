@@ -108,7 +108,7 @@ class Pool(ABC):
     def _assistance(self) -> Assistance:
         """Return what this pool contributes to the evaluations of its next run."""
         from fedsim.problems.evaluating.evaluator import Assistance
-        from fedsim.training.native.normalisation import with_fused_layers
+        from fedsim.training.native import with_fused_layers
 
         if self.device != "cpu":
             return Assistance(device=torch.device(self.device), flags=self._fedsim_flags)

@@ -274,7 +274,8 @@ class Normalisation(ManualLayer):
             return output, (inputs, weight, moments)
         # With the channels last, torch would compute a variance from the mean of squares, which is less precise.
         rows = inputs.reshape(*inputs.shape[:2], -1).contiguous()
-        output, *moments = torch.native_group_norm(rows, weight, bias, *rows.shape, self.groups, self.eps)
+        size, channels, pixels = rows.shape
+        output, *moments = torch.native_group_norm(rows, weight, bias, size, channels, pixels, self.groups, self.eps)
         output = output.view(inputs.shape)
         return to_channels_last(output) if output.ndim == 4 else output, (rows, weight, moments)
 

@@ -14,5 +14,15 @@ from fedsim.training.native.convolution import NativeConvolution
 from fedsim.training.native.engine import NativeEngine
 from fedsim.training.native.linear import NativeLinear
 from fedsim.training.native.loading import compiled, instruction_sets, kernel_for, why_not
+from fedsim.training.native.normalisation import with_fused_layers
 
-__all__ = ["NativeConvolution", "NativeEngine", "NativeLinear", "compiled", "instruction_sets", "kernel_for", "why_not"]
+__all__ = [
+    "NativeConvolution",
+    "NativeEngine",
+    "NativeLinear",
+    "compiled",
+    "instruction_sets",
+    "kernel_for",
+    "why_not",
+    "with_fused_layers",
+]

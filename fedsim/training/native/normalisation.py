@@ -22,7 +22,7 @@ from fedsim.training.native.convolution import REGISTER, NativeConvolution
 from fedsim.training.native.loading import compiled
 
 
-class _Saved(NamedTuple):
+class _Normalised(NamedTuple):
     """What C needs for the backward pass. ``call`` has the addresses of the tensors."""
 
     call: tuple[Any, ...]
@@ -75,11 +75,11 @@ class NativeNormalisation(FusedLayers):
             count = size * height * width
             running_mean.lerp_(mean, norm.momentum)
             running_variance.lerp_(variance * (count / (count - 1)), norm.momentum)  # torch keeps the unbiased one
-        return outputs.permute(0, 3, 1, 2), _Saved(call, images, moments, outputs)
+        return outputs.permute(0, 3, 1, 2), _Normalised(call, images, moments, outputs)
 
     @override
     def backward(self, views: Views, saved: Any, gradient: Tensor, writer: GradientWriter, needed: bool) -> Tensor:
-        if not isinstance(saved, _Saved):
+        if not isinstance(saved, _Normalised):
             return super().backward(views, saved, gradient, writer, needed)
         gradient = gradient.permute(0, 2, 3, 1).contiguous()
         if (gradient.dtype, gradient.shape) != (saved.outputs.dtype, saved.outputs.shape):
