@@ -137,7 +137,8 @@ class Gradients:
             return self, "the loss is a function of its own"
         if all(type(part).__module__.startswith("torch.") for part in module.modules()):
             # Results of such sequences keep the bits of earlier releases.
-            return self, "a Sequential needs a loss by name, a padding by numbers, and no Dropout2d or LogSoftmax"
+            needs = "a loss by name, a padding by numbers, Flatten without arguments, and no Dropout2d or LogSoftmax"
+            return self, f"a Sequential needs {needs}"
         if self.loss == "cross_entropy" and not has_logits:
             return self, "the model has no output for each class"
         return replace(self, trace=found), ""
