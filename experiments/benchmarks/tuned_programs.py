@@ -91,8 +91,9 @@ def study(norm: str, rounds: int, folder: Path) -> None:
 
     x, y, test_x, test_y = torch.load(folder / "data.pt")
     settings: dict[str, Any] = {
-        "data": fedsim.Dataset(x, y, test_x, test_y, 10), "model": partial(NormalisedCnn, norm), "partition": "iid",
-        "clients": CLIENTS, "cohort": COHORT, "local.steps": STEPS, "local.batch_size": BATCH, "eval_every": EVAL_EVERY,
+        "data": fedsim.Dataset(x, y, test_x, test_y, 10), "model": NormalisedCnn, "model.norm": norm,
+        "partition": "iid", "clients": CLIENTS, "cohort": COHORT, "local.steps": STEPS, "local.batch_size": BATCH,
+        "eval_every": EVAL_EVERY,
     }  # fmt: skip
     strategies = {"FedAvg": "fedavg", "Ours": WithMomentum}
     methods = {name: {"strategy": each, "grid": {"local.lr": RATES}} for name, each in strategies.items()}
