@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import FedsimError
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.gradients.gradients import Gradients
@@ -25,7 +25,7 @@ MANUAL_NORMS = "manual_norms"
 def choose_norms(problem: Problem, resumed: Any) -> None:
     """Choose the code before a problem is prepared. ``resumed`` is the directory of a run that goes on, or None."""
     by_autograd = False
-    with suppress(ConfigError):  # a directory without a run is rejected later
+    with suppress(FedsimError):  # a missing or damaged run is rejected later
         by_autograd = isinstance(resumed, Path) and not load(resumed).manifest.get(MANUAL_NORMS)
     train_norms_by_autograd(problem, by_autograd)
 
