@@ -76,9 +76,6 @@ STARTED = "the run starts with"
 WARNED = "warnings"
 """The key in a deployment's ``launch`` with the command's warnings about the settings, for ``run.log``."""
 
-NORMS_BY_AUTOGRAD = "norms_by_autograd"
-"""Key in :class:`DataEncoding`: True if a resumed run began to train BatchNorm or GroupNorm by autograd."""
-
 MODEL_RULES = "model_rules"
 """Key in :class:`DataEncoding`: the rules of a pretrained model, if they are those of an earlier release."""
 
@@ -396,6 +393,10 @@ NOISE = "noise"
 HELD_OUT = "held_out"
 """The name of an empty record in the messages of a server that lets nodes evaluate. In a node's description and
 evaluation, it has the number of examples of each held-out part."""
+
+NORMS_BY_AUTOGRAD = "norms_by_autograd"
+"""The name of an empty record in the messages of a resumed run that began to train BatchNorm or GroupNorm by autograd.
+It is no key of :class:`DataEncoding`, because older nodes reject unknown keys there."""
 
 CODE = "code"
 """The name of a record in a description, with the hash of each of the user's source files by its name."""

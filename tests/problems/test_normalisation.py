@@ -14,6 +14,7 @@ from support import hashes
 from support.deployed import difference, simulated
 from support.grids import IMAGES, deployed, grid_of, killed
 from support.odd_modules import SEED, prepared
+from support.old_nodes import use_releases
 from torch import nn
 from torch.nn import functional
 
@@ -310,3 +311,13 @@ def test_nodes_go_on_by_autograd_if_the_deployment_began_with_it(tmp_path, monke
     resumed = deployed(grid)
     assert "manual_norms" not in resumed.manifest
     assert difference(resumed.model, expected.model) == 0
+
+
+@pytest.mark.slow
+def test_an_older_node_joins_a_deployment_that_goes_on_by_autograd(tmp_path, monkeypatch):
+    grid = use_releases(grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "rounds=2"), "0.8.0")
+    with monkeypatch.context() as earlier:
+        by_autograd(earlier)
+        killed(grid, lambda deployment: deployment.round == 1)
+    events = deployed(grid).events
+    assert sorted(events.query("version == 1 and outcome == 'applied'")["client"]) == [0, 1, 2]

@@ -121,8 +121,9 @@ def learner_for(context: Context, client: int, content: RecordDict) -> Learner:
     threads = _threads_of(context)
     kernel = "auto" if threads == 1 else "torch"  # C trains a task on one thread
     learner = _build_learner(
-        text, loader, data_owner, encoding, _device_of(context), SERVER in content, HELD_OUT in content, kernel
-    )
+        text, loader, data_owner, encoding, _device_of(context), SERVER in content, HELD_OUT in content, kernel,
+        NORMS_BY_AUTOGRAD in content,
+    )  # fmt: skip
     torch.set_num_threads(threads)
     return learner
 
@@ -159,6 +160,7 @@ def has_local_data(context: Context) -> bool:
 def _build_learner(
     text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str,
     device: str = "cpu", has_version: bool = True, holds_out: bool = False, kernel: str = "auto",
+    norms_by_autograd: bool = False,
 ) -> Learner:  # fmt: skip
     """Build the learner of a configuration.
 
@@ -171,6 +173,7 @@ def _build_learner(
         has_version: whether the server has stated its version, as all since 0.5 do.
         holds_out: whether the server lets nodes evaluate. Otherwise a node with local data trains on all of them.
         kernel: as ``pool.kernel``.
+        norms_by_autograd: whether the run began without manual layers for BatchNorm and GroupNorm.
     """
     config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
     assembly = _assembly_for_node(config, data_owner is not None)
@@ -185,6 +188,7 @@ def _build_learner(
             with at_rules(getattr(problem, "model", None), rules):
                 problem, has_test = _with_own_file(assembly, config, client, node_config, encoding, holds_out)
     _encode_as_server(problem, config, encoding, has_own_data=data_owner is not None)
+    train_norms_by_autograd(problem, norms_by_autograd)
     _load_as_server(problem, assembly, config, pinned, rules)
     if data_owner is not None and problem.samples[client] != problem.samples.sum():
         raise ConfigError(f"loader={config.loader}: all examples of its Problem must belong to client {client}")
@@ -219,8 +223,7 @@ def _encode_as_server(problem: Problem, config: DeploymentConfig, encoding: str,
 def _load_as_server(
     problem: Problem, assembly: Assembly, config: DeploymentConfig, pinned: Mapping[str, Any], rules: Rules | None
 ) -> None:
-    """Load the data and the model, with what the server has ``pinned`` of the model."""
-    train_norms_by_autograd(problem, pinned.get(NORMS_BY_AUTOGRAD) is True)
+    """Load the data and the model, with what the server has ``pinned`` of a pretrained one."""
     torch.set_num_threads(1)  # so that data and frozen weights have the bits that they have at the server
     model = getattr(problem, "model", None)
     name = str(config.config["model"].get("name"))

@@ -289,9 +289,8 @@ class NodePool(Pool):
             pinned[MODEL_TASK] = task
         if getattr(interface, "pretrained_on", "") and not (interface.matches_head and interface.matches_prompts):
             pinned[MODEL_RULES] = interface.matches_head, interface.matches_prompts, interface.template_date
-        if keeps_autograd(problem):
-            pinned[NORMS_BY_AUTOGRAD] = True
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
+        self._keeps_autograd = keeps_autograd(problem)
 
     @override
     def description(self) -> dict[str, Any]:
@@ -483,6 +482,8 @@ class NodePool(Pool):
             records = {**records, "encoding": self._encoding.pack()}
         if self.holds_out:
             records = {**records, HELD_OUT: ConfigRecord()}
+        if self._keeps_autograd:
+            records = {**records, NORMS_BY_AUTOGRAD: ConfigRecord()}
         records = {**records, SERVER: ConfigRecord({"value": __version__})}
         message = Message(RecordDict(records), node_id, kind, ttl=self.settings.ttl_seconds)
         message_id = next(iter(self.grid.push_messages([message])), None)
