@@ -96,12 +96,13 @@ def assert_same_results(run: fedsim.Run, expected: fedsim.Run) -> None:
     assert run.metrics["round"].tolist() == expected.metrics["round"].tolist()
 
 
-def assert_ends_as_in_its_release(run: fedsim.Run, complete: fedsim.Run) -> None:
+def assert_ends_as_in_its_release(run: fedsim.Run, complete: fedsim.Run, has_other_sums: bool = False) -> None:
     assert_same_results(run, complete)
     environment = (*PROCESSOR, "python", "versions", "execution")
     if complete.manifest["fedsim"] in SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
-        for key in ("model_sha256", "events_sha256", "data_sha256"):
+        for key in ("events_sha256", "data_sha256"):
             assert run.manifest[key] == complete.manifest[key]
+        assert has_other_sums or run.manifest["model_sha256"] == complete.manifest["model_sha256"]
 
 
 def resume(name: str) -> fedsim.Run:
@@ -139,7 +140,8 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
         if release in RELEASES[2:] and (release.name, name) not in CORRECTED:
             complete = fedsim.load(f"complete/{name}")
             assert metrics == pytest.approx(complete.summary["metrics"], rel=1e-3)
-            assert_ends_as_in_its_release(uninterrupted, complete)
+            # Since 0.9.0, a new run computes this model's BatchNorm without autograd. A resumed one keeps its bits.
+            assert_ends_as_in_its_release(uninterrupted, complete, has_other_sums=name == "narrow")
         assert_same_results(resumed, uninterrupted)
         assert resumed.summary["metrics"] == pytest.approx(metrics, rel=1e-3)
     new_seed = run_again(name, 1)
