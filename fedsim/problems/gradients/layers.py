@@ -443,8 +443,10 @@ class ManualSequential:
             gradient = torch.softmax(output, 1)
             gradient.scatter_add_(1, labels.unsqueeze(1), gradient.new_full((len(labels), 1), -1.0))
             gradient.div_(len(labels))
-            for position, layer in reversed(list(enumerate(self.layers))):
-                gradient = layer.backward(views, saved.pop(), gradient, writer, needed=position > 0)
+            # Nothing uses the gradient of the examples, also if they are flattened first.
+            first = next((at for at, layer in enumerate(self.layers) if not isinstance(layer, _Flatten)), 0)
+            for position in reversed(range(first, len(self.layers))):
+                gradient = self.layers[position].backward(views, saved.pop(), gradient, writer, needed=position > first)
 
 
 # ---- Layers of a torch module -------------------------------------------------------------------------
