@@ -22,14 +22,15 @@ from fedsim.strategies.feddf import FedDF
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.training import TaskInput
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default:put_ does not have")]
+pytestmark = pytest.mark.filterwarnings("default:put_ does not have")
 
 FUSED, WARNS, STRICT = {"fused_attention": True}, 1, 2
 MODES: list[int] = []
 
 
 @pytest.fixture(autouse=True)
-def device() -> Iterator[None]:
+def device(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # a run would leave it set
     MODES.clear()
     with second_device():
         yield
@@ -65,11 +66,13 @@ def is_stacked(model: nn.Module, pool: dict[str, bool]) -> bool:
     return ways == {"in stacks, by vmap"}
 
 
+@pytest.mark.slow
 def test_fused_attention_is_strict_and_has_no_mark() -> None:
     assert not is_marked(simulate(network(Late(99), nn.Dropout()), pool=FUSED))
     assert set(MODES) == {STRICT}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["one by one", "stacks", "private"])
 def test_a_rejected_task_is_repeated_from_its_inputs(kind: str, caplog) -> None:
     layers = [nn.BatchNorm1d(6, momentum=None), nn.Dropout()] if kind == "one by one" else []
@@ -83,6 +86,7 @@ def test_a_rejected_task_is_repeated_from_its_inputs(kind: str, caplog) -> None:
     assert caplog.text.count("no deterministic implementation") == 1
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_mode_and_its_mark(tmp_path: Path) -> None:
     model = network(Late(), nn.Dropout())
     with pytest.raises(Interrupted):
@@ -92,6 +96,7 @@ def test_a_resumed_run_keeps_its_mode_and_its_mark(tmp_path: Path) -> None:
     assert set(MODES) == {WARNS}
 
 
+@pytest.mark.slow
 def test_a_rejected_loss_does_not_move_to_the_cpu() -> None:
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
         if outputs.device == DEVICE and outputs.requires_grad:
@@ -101,6 +106,7 @@ def test_a_rejected_loss_does_not_move_to_the_cpu() -> None:
     assert is_marked(simulate(network(), problem={"loss": loss}, pool=FUSED))
 
 
+@pytest.mark.slow
 def test_torchs_warning_marks_each_run() -> None:
     def score(outputs: Tensor, targets: Tensor) -> float:
         unrepeatable()
@@ -110,6 +116,7 @@ def test_torchs_warning_marks_each_run() -> None:
     assert is_marked(simulate(network(), problem={"metrics": {"score": score}}))
 
 
+@pytest.mark.slow
 def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
     torch.use_deterministic_algorithms(True)
     try:
@@ -119,6 +126,7 @@ def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
         torch.use_deterministic_algorithms(False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stacks", "unchanged stacks", "server", "private", "fused", "unchanged", "cpu"])
 def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(kind: str, tmp_path, caplog) -> None:
     def run(**more: object) -> fedsim.Run:
@@ -140,6 +148,7 @@ def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(ki
     assert is_marked(resumed) == (kind == "fused")
 
 
+@pytest.mark.slow
 def test_a_resumed_run_gives_busy_workers_the_same_stacks(tmp_path: Path, monkeypatch) -> None:
     stacks, submit = [], InlinePool.submit
 
@@ -161,6 +170,7 @@ def test_a_resumed_run_gives_busy_workers_the_same_stacks(tmp_path: Path, monkey
     assert stacks == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "flags"), [({}, (WARNS, False)), (FUSED, (STRICT, True)), ({"deterministic": False}, (0, True))]
 )
@@ -177,11 +187,13 @@ def test_the_trial_of_stacks_has_the_flags_of_the_training(pool: dict[str, bool]
     assert seen == {flags}
 
 
+@pytest.mark.slow
 def test_an_operation_that_the_strict_mode_rejects_does_not_rule_out_stacks() -> None:
     assert is_stacked(network(Late(0)), FUSED)
     assert MODES[:2] == [STRICT, WARNS]
 
 
+@pytest.mark.slow
 def test_the_rounding_of_tf32_does_not_rule_out_stacks() -> None:
     class Rounding(nn.Module):
         def forward(self, x: Tensor) -> Tensor:

@@ -30,12 +30,9 @@ SETTINGS = {
 
 ROUNDS = {"hidenseek": 15, "hyperfl": 6, "m_sgc": 20, "sr_sgc": 20, "gc": 20}
 
-SLOW = {"m_sgc", "sr_sgc", "gc", "hidenseek", "hyperfl"}
 
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in SETTINGS]
+    "name", [name if name == "hyperfl" else pytest.param(name, marks=pytest.mark.slow) for name in SETTINGS]
 )
 def test_it_learns_pictures(name: str, tmp_path: Path) -> None:
     model = [] if name == "hyperfl" else ["model=logistic"]
@@ -80,7 +77,6 @@ def test_hyperfl_is_stable_with_its_defaults(tmp_path: Path) -> None:
     assert done.metrics.accuracy.iloc[-1] > 0.5
 
 
-@pytest.mark.slow
 def test_only_the_network_of_hyperfl_travels(tmp_path: Path) -> None:
     done = run("hyperfl", "clients=4", "cohort=4", "rounds=1", *SMALL_HYPERFL, out=tmp_path / "run")
     made = 16 * (28 * 28 + 1)

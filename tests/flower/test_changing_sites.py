@@ -120,7 +120,6 @@ def test_the_other_methods_use_all_sites_or_say_what_they_ignore(tmp_path, caplo
     assert WARNING[name] in caplog.text if name in WARNING else "ignores" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("case", ["plain", "resumed", "large"])
 def test_the_servers_control_variate_stays_the_mean_of_the_sites(tmp_path, monkeypatch, case):

@@ -477,7 +477,6 @@ class ByNature(Partition):
         return table.ids
 
 
-@pytest.mark.repeats
 @needs_xai
 def test_pooled_logistic_regression_on_adult_is_as_good_as_known() -> None:
     data = Adult().load()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import shutil
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -107,10 +108,17 @@ def loaded(task, run, lora, **options):
     return model
 
 
-@pytest.mark.slow
+QUICK_ROUNDS = {("model.lora=2", "chat"), ("problem.micro_batch=3", "tags")}
+
+
 @pytest.mark.usefixtures("folder")
-@pytest.mark.parametrize("task", TASKS)
-@pytest.mark.parametrize("settings", ["model.lora=2", "problem.micro_batch=3"])
+@pytest.mark.parametrize(
+    ("settings", "task"),
+    [
+        case if case in QUICK_ROUNDS else pytest.param(*case, marks=pytest.mark.slow)
+        for case in product(["model.lora=2", "problem.micro_batch=3"], TASKS)
+    ],
+)
 def test_a_round_equals_a_plain_loop(task, settings):
     model = loaded(task, trained(task, f"{settings} local.lr=0", "start"), "lora" in settings)
     run, states = trained(task, settings), []

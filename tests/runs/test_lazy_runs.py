@@ -30,7 +30,6 @@ def simulate(**more: Any) -> fedsim.Run:
     return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=4, cohort=3, **more)
 
 
-@pytest.mark.repeats
 def test_a_resumed_run_has_the_same_hash(tmp_path: Path) -> None:
     def stop(sim: Any) -> None:
         if sim.version >= 3:

@@ -222,7 +222,6 @@ def test_the_last_two_checkpoints_are_kept_until_the_run_is_complete(tmp_path: P
     assert not (tmp_path / "run/checkpoint").exists()
 
 
-@pytest.mark.repeats
 def test_the_older_checkpoint_replaces_a_damaged_one(
     whole: tuple[Path, int], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -90,7 +90,7 @@ def seeds(runs):
     return sorted(sorted(run.seed for run in each) for each in as_groups(runs, lambda _: None).values())
 
 
-@pytest.mark.repeats
+@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("form", FORMS)
 def test_a_partition_for_each_seed_gives_one_group_for_each_method(form):
     runs = [simulate(FORMS[form](seed), seed, lr) for lr, seed in ((0.1, 1), (0.1, 2), (0.2, 2))]

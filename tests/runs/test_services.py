@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,8 @@ def offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (OFFLINE | folders).items():
         monkeypatch.setenv(name, value)
     monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
+    for hook in ("exit", "excepthook"):  # W&B replaces them for good
+        monkeypatch.setattr(sys, hook, getattr(sys, hook))
 
 
 def records(path: Path) -> Iterator[Any]:
@@ -43,7 +46,6 @@ def records(path: Path) -> Iterator[Any]:
             pieces = b""
 
 
-@pytest.mark.slow
 def test_wandb_gets_every_row_and_the_settings(request: pytest.FixtureRequest) -> None:
     import wandb
 
@@ -64,7 +66,6 @@ def test_wandb_gets_every_row_and_the_settings(request: pytest.FixtureRequest) -
     assert values(item for each in found for item in each.summary.update)["stopped"] == "rounds"
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:::mlflow", "ignore:::sqlalchemy")
 def test_mlflow_has_one_entry_for_a_run_that_is_continued(tmp_path: Path) -> None:
     import mlflow

@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 
 import fedsim
 from fedsim.data import Dirichlet
-from fedsim.local_rules import Ditto
+from fedsim.local_rules import Ditto, PFedMe
 from fedsim.problems.models import Logistic
 from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.dfedavg import DFedAvg
@@ -19,10 +19,12 @@ METHODS = {
     "shared": lambda: FedAvg(fedsim.LocalSGD(**STEPS)),
     "private": lambda: FedAvg(fedsim.LocalSGD(**STEPS)),
     "ditto": lambda: FedAvg(Ditto(**STEPS)),
+    "pfedme": lambda: FedAvg(PFedMe(**STEPS)),
     "peers": lambda: DFedAvg(fedsim.LocalSGD(**STEPS)),
     "local": lambda: Local(fedsim.LocalSGD(**STEPS)),
     "centralized": lambda: Centralized(fedsim.LocalSGD(**STEPS)),
 }
+QUICK = ("ditto", "pfedme", "peers")
 CLIENTS = 6
 
 
@@ -33,8 +35,9 @@ def run(method, stop=None, problem=(), **more):
     return fedsim.simulate(METHODS[method](), made, stop=stop, clients=CLIENTS, cohort=2, **more), made
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(
+    "method", [name if name in QUICK else pytest.param(name, marks=pytest.mark.repeats) for name in METHODS]
+)
 def test_the_personal_measure_is_that_of_the_saved_models(method, tmp_path):
     has_own = method not in ("shared", "centralized")
     result, problem = run(method, out=tmp_path, checkpoint=fedsim.CheckpointSchedule(own_models=has_own))

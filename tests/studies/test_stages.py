@@ -149,3 +149,19 @@ def test_a_run_that_the_study_still_needs_and_a_folder_in_use_are_left_alone(sho
     assert fedsim.load(folder / "long").summary["round"] == 2
     (folder / "taken").mkdir()
     assert continue_shorter([run], {"long": folder / "taken"}, folder) == [run]
+
+
+@pytest.mark.usefixtures("picky")
+def test_a_limitation_is_stated_for_the_scenarios_in_which_a_method_has_all_its_settings():
+    limitations = [
+        "Always",
+        {"text": "Few clients", "when": {"clients": [1, 2], "cohort": 2}},
+        {"text": "A high rate", "when": {"local.lr": 0.2}},
+        {"text": "Never", "when": {"clients": 3, "cohort": 1}},
+    ]
+    study = {"settings": SMALL, "budget": {"rounds": 1}, "seeds": [0], "limitations": limitations}
+    study["methods"] = {"Low": {"local.lr": 0.1}, "High": {"local.lr": 0.2}}
+    result = fedsim.compare(study | {"scenarios": {"Two": {}, "Three": {"clients": 3}}}, out="out")
+    assert result.report.limitations == ["Always", "Two: Few clients", "A high rate"]
+    assert result.report.notes[-1] == "A limitation is left out, because no method has clients=3 and cohort=1"
+    assert "\nLimitation: Two: Few clients\n" in str(result)

@@ -15,7 +15,6 @@ from fedsim.studies import StudyResult
 STUDY = {"methods": {"A": {"problem": "quadratic", "clients": 2, "cohort": 2}}, "budget": {"rounds": 2}, "seeds": [0]}
 
 
-@pytest.mark.slow
 def test_the_report_is_written_again_after_each_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[None] = []
 

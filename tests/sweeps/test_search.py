@@ -29,7 +29,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.slow
 def test_search_finds_the_best_of_its_trials_and_the_same_command_runs_none_again(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -104,8 +104,9 @@ def test_a_study_makes_no_choice_until_its_stopped_run_is_complete(launcher: str
     assert (result.chosen, result.failed) == ({"disturbed": {"local.lr": 0.1}}, [])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("events", "status"), [([TERMINATE], "complete"), ([KILL] * 3, "failed")])
+@pytest.mark.parametrize(
+    ("events", "status"), [([TERMINATE], "complete"), pytest.param([KILL] * 3, "failed", marks=pytest.mark.slow)]
+)
 def test_a_killed_run_is_tried_once_more_alone(events: list[str], status: str) -> None:
     happen(*events)
     fedsim.sweep(*SWEEP, "local.lr=0.1,0.01,0.001", jobs=2)

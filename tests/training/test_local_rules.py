@@ -351,6 +351,27 @@ def test_an_ascent_stays_near_the_examples_and_raises_the_loss() -> None:
     torch.testing.assert_close(found, (x + 0.2 * x.sign()).clamp(-1, 1))
 
 
+def test_a_linear_model_trains_and_is_tested_on_the_worst_examples_within_the_radius() -> None:
+    x = torch.randn(60, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    y, radius = (x[:, 0] > x[:, 1]).long(), 0.3
+    module = torch.nn.Linear(3, 2, bias=False).double()
+    module.weight.data = torch.tensor([[-0.5, 0.4, 0.1], [0.5, -0.3, 0.2]], dtype=torch.float64)
+
+    def worst(weight: Tensor, x: Tensor, y: Tensor) -> Tensor:
+        """With two classes, that is the corner of the box that lies towards the other class."""
+        return (x + radius * (weight[1 - y] - weight[y]).sign()).clamp(x.min(), x.max())
+
+    loss = torch.nn.functional.cross_entropy(module(worst(module.weight.data, x[:20], y[:20])), y[:20])
+    expected = module.weight.data - 0.5 * torch.autograd.grad(loss, module.weight)[0]
+    problem = fedsim.Classification(fedsim.Dataset(x[:20], y[:20], x[20:], y[20:], 2), module, Iid(), validation=0)
+    rule = Adversarial(lr=0.5, batch_size=None, steps=1, radius=radius, ascent_steps=8, test_steps=4)
+    run = simulate(FedAvg(rule), problem, stop=Stop(rounds=1), clients=1, cohort=1)
+    torch.testing.assert_close(run.model["weight"], expected)
+    right = (worst(expected, x[20:], y[20:]) @ expected.T).argmax(1) == y[20:]
+    assert run.metrics.robust_accuracy.iloc[-1] == pytest.approx(right.double().mean().item())
+    assert 0 < run.metrics.robust_accuracy.iloc[-1] < run.metrics.accuracy.iloc[-1]
+
+
 @pytest.mark.slow
 def test_hostile_examples_teach_resistance() -> None:
     def run(rule: LocalSGD) -> fedsim.Run:
