@@ -540,6 +540,9 @@ _NINTH = (
     ("client.sgd", "client.overrides", "PLANNING_METHODS TRAINING_METHODS"),
     ("client.sgd", "client.wrapping", "_empty_rule"),
     ("sweeps.processes", "retired.sockets", "LONGEST_FOLDER SOCKET_FOLDERS"),
+    ("problems.gradients.layers", "problems.gradients.chains", "Chain ChainLayer chain_layers"),
+    ("problems.gradients.layers", "problems.gradients.conversion", "Kind manual_layers sequence is_altered"),
+    ("problems.gradients.layers", "problems.gradients.conversion", "damages_memory"),
 )
 
 

@@ -19,6 +19,7 @@ from torch import Tensor, fx, nn
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import Layout
+from fedsim.problems.gradients.conversion import damages_memory, is_altered, sequence
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.layers import (
     LinearLayer,
@@ -29,10 +30,7 @@ from fedsim.problems.gradients.layers import (
     _MaxPool2d,
     _Reshape,
     _Scale,
-    damages_memory,
-    is_altered,
     normalises,
-    sequence,
 )
 from fedsim.problems.gradients.restricted import UntraceableError
 from fedsim.problems.gradients.tracing import Trace, trace

@@ -59,16 +59,13 @@ from fedsim.problems.evaluating.measuring import Evaluator, load_model
 from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.batch import Batch, Objective
+from fedsim.problems.gradients.chains import Chain
 from fedsim.problems.gradients.channels_last import use_channels_last
 from fedsim.problems.gradients.copy_trial import REMEDY, Through, Trial, copy_fault, has_own_code, trial
 from fedsim.problems.gradients.device_examples import DeviceExamples
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
-from fedsim.problems.gradients.layers import (
-    Chain,
-    LinearLayer,
-    ManualLayer,
-)
+from fedsim.problems.gradients.layers import LinearLayer, ManualLayer
 from fedsim.problems.gradients.stackable import StackableModule
 from fedsim.problems.gradients.thread_copies import is_outdated
 from fedsim.problems.interface import interface_of

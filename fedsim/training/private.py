@@ -41,8 +41,8 @@ from fedsim.core.vectors import aligned_stack, is_aligned, row_norms
 from fedsim.data.batches import moved
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
+from fedsim.problems.gradients.chains import Chain
 from fedsim.problems.gradients.device_examples import DeviceExamples
-from fedsim.problems.gradients.layers import Chain
 from fedsim.problems.gradients.stackable import StackableModule
 from fedsim.problems.supervised import Supervised, device_examples
 from fedsim.problems.torch_modules.modules import computing_in

@@ -25,8 +25,9 @@ from fedsim.data.partitions import Natural
 from fedsim.local_rules import SAM
 from fedsim.pool import InlinePool
 from fedsim.problems import supervised
+from fedsim.problems.gradients.conversion import manual_layers
 from fedsim.problems.gradients.flat_module import FlatModule
-from fedsim.problems.gradients.layers import GradientWriter, manual_layers, to_channels_last, with_running_statistics
+from fedsim.problems.gradients.layers import GradientWriter, to_channels_last, with_running_statistics
 from fedsim.problems.supervised import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff

@@ -26,7 +26,7 @@ from fedsim.core.vectors import aligned_stack
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.gradients.layers import Chain, ChainLayer
+from fedsim.problems.gradients.chains import Chain, ChainLayer
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.runs.provenance.identity import differences
 from fedsim.strategies.fedavg import FedAvg

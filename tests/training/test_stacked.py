@@ -17,7 +17,8 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import DisjointSpread, Iid, LabelTable, Partition, Spread
-from fedsim.problems.gradients.layers import chain_layers, manual_layers
+from fedsim.problems.gradients.chains import chain_layers
+from fedsim.problems.gradients.conversion import manual_layers
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.problems.module_preparation import build_module
 from fedsim.training import EqualBits, TaskInput, TaskResult, Trainer, batches, engines

@@ -22,7 +22,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import Partition
 from fedsim.problems.base import WEIGHTINGS, Problem, objective_weights
-from fedsim.problems.gradients.layers import Chain, ChainLayer
+from fedsim.problems.gradients.chains import Chain, ChainLayer
 from fedsim.problems.labelled import LabelledProblem
 
 MAXIMUM_VALUES = 2**29
@@ -41,7 +41,7 @@ class LinearProblem(Problem):
 
     target_metric = ("distance", "below")
     loss: ClassVar[str]
-    """``squared`` or ``binary``, as in :class:`~fedsim.problems.gradients.layers.Chain`."""
+    """``squared`` or ``binary``, as in :class:`~fedsim.problems.gradients.chains.Chain`."""
     l2: float
     features: Tensor
     targets: Tensor

@@ -17,7 +17,8 @@ from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.data.batches import tensors_in
-from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout, is_altered, to_channels_last
+from fedsim.problems.gradients.conversion import is_altered
+from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout, to_channels_last
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import evaluation_mode
 

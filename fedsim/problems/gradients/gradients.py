@@ -30,18 +30,11 @@ from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import moved
 from fedsim.problems.gradients.batch import Objective
+from fedsim.problems.gradients.chains import ChainLayer, chain_layers
+from fedsim.problems.gradients.conversion import manual_layers, sequence
 from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
-from fedsim.problems.gradients.layers import (
-    ChainLayer,
-    ManualLayer,
-    ManualSequential,
-    _LogSoftmax,
-    chain_layers,
-    manual_layers,
-    normalises,
-    sequence,
-)
+from fedsim.problems.gradients.layers import ManualLayer, ManualSequential, _LogSoftmax, normalises
 from fedsim.problems.gradients.restricted import UntraceableError
 from fedsim.problems.gradients.tracing import Trace, trace
 from fedsim.problems.scoring.measures import MeasureFunction

@@ -25,7 +25,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from fedsim.problems.gradients.layers import NORMS, is_altered
+from fedsim.problems.gradients.conversion import NORMS, is_altered
 from fedsim.problems.torch_modules.instructions import CONSTRUCTS
 
 __all__: list[str] = []

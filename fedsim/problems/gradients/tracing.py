@@ -19,6 +19,7 @@ from typing_extensions import override
 from fedsim.core.errors import error_text
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.vectors import Layout
+from fedsim.problems.gradients.conversion import _manual_layer, fault_of_norm, is_altered, running_statistics
 from fedsim.problems.gradients.layers import (
     GradientWriter,
     ManualLayer,
@@ -27,13 +28,9 @@ from fedsim.problems.gradients.layers import (
     _Dropout,
     _Flatten,
     _LogSoftmax,
-    _manual_layer,
     _MaxPool2d,
     _Reshape,
-    fault_of_norm,
-    is_altered,
     is_relu,
-    running_statistics,
     to_channels_last,
 )
 from fedsim.problems.gradients.restricted import Restricted, Size, UntraceableError, refuse
