@@ -24,12 +24,12 @@ from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.layers import (
     LinearLayer,
     ManualLayer,
-    _Activation,
     _Conv2d,
     _Dropout,
     _MaxPool2d,
     _Reshape,
     _Scale,
+    is_relu,
     normalises,
 )
 from fedsim.problems.gradients.restricted import UntraceableError
@@ -312,8 +312,11 @@ def _with_factors(layers: Sequence[ManualLayer], factors: dict[str, float]) -> l
     """Insert the factors. They come after ReLU and pooling, which gives the same, so that C can fuse these."""
     result: list[ManualLayer] = []
     for layer in layers:
-        commutes = isinstance(layer, _MaxPool2d) or (isinstance(layer, _Activation) and layer.name == "relu")
-        result.insert(len(result) - (commutes and bool(result) and isinstance(result[-1], _Scale)), layer)
+        commutes = isinstance(layer, _MaxPool2d) or is_relu(layer)
+        if commutes and result and isinstance(result[-1], _Scale):
+            result.insert(-1, layer)
+        else:
+            result.append(layer)
         if _name_of(layer) in factors:
             result.append(_Scale(factors[_name_of(layer)]))
     return result

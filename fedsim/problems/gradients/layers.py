@@ -429,11 +429,20 @@ class ManualSequential:
             gradient.scatter_add_(1, labels.unsqueeze(1), gradient.new_full((len(labels), 1), -1.0))
             gradient.div_(len(labels))
             # Nothing uses the gradient of the examples, also if they are flattened first.
-            first = next((at for at, layer in enumerate(self.layers) if not isinstance(layer, _Flatten)), 0)
+            first = _leading_flattens(self.layers)
             for position in reversed(range(first, len(self.layers))):
                 gradient = self.layers[position].backward(views, saved.pop(), gradient, writer, needed=position > first)
 
 
 def begins_with_weights(layers: Sequence[ManualLayer]) -> bool:
     """Return whether only a linear layer or a convolution reads the inputs, so that their module cannot change them."""
-    return isinstance(next((each for each in layers if not isinstance(each, _Flatten)), None), (LinearLayer, _Conv2d))
+    others = layers[_leading_flattens(layers) :]
+    return bool(others) and isinstance(others[0], (LinearLayer, _Conv2d))
+
+
+def _leading_flattens(layers: Sequence[ManualLayer]) -> int:
+    """Return the number of layers at the beginning that only change the shape of the examples."""
+    for position, layer in enumerate(layers):
+        if not isinstance(layer, _Flatten):
+            return position
+    return len(layers)
