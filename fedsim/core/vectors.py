@@ -271,6 +271,10 @@ def mean(vectors: Sequence[Tensor]) -> Tensor:
 
 def same_values(one: Tensor, other: Tensor) -> bool:
     """Return whether two tensors have the same shape and items. Unlike in ``torch.equal``, NaN equals NaN."""
+    if one.layout is not torch.strided or other.layout is not torch.strided:
+        one, other = one.to_sparse().coalesce(), other.to_sparse().coalesce()
+        same_places = one.shape == other.shape and torch.equal(one.indices(), other.indices())
+        return same_places and same_values(one.values(), other.values())
     if torch.equal(one, other):
         return True
     return one.shape == other.shape and bool(((one == other) | (one.isnan() & other.isnan())).all())

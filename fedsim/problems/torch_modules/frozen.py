@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, warn_once
@@ -115,10 +116,13 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def saved_state(module: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors that a run saves, not as copies: the ``state_dict``, for Hugging Face without frozen ones."""
+    """Return the tensors that a run saves, not as copies: the ``state_dict``, for Hugging Face without frozen ones.
+
+    Sparse buffers are left out, because safetensors has no format for them.
+    """
     left_out = frozen_parameters(module) if is_huggingface(module) else {}
-    state = module.state_dict()
-    return {name: each for name, each in state.items() if isinstance(each, Tensor) and name not in left_out}
+    tensors = {name: each for name, each in module.state_dict().items() if isinstance(each, Tensor)}
+    return {name: each for name, each in tensors.items() if each.layout is torch.strided and name not in left_out}
 
 
 def tied_names(module: nn.Module) -> list[list[str]]:
