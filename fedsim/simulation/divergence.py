@@ -6,6 +6,7 @@ import inspect
 
 from fedsim.aggregation import PlainStep
 from fedsim.communication import Channel
+from fedsim.core.arguments import settings_of
 from fedsim.strategy import Strategy
 
 STRATEGY_RATES = ("lr", "solver_lr", "step_size", "server_lr")
@@ -19,7 +20,8 @@ def remedy(strategy: Strategy, channel: Channel) -> str:
     takes_rule = not hasattr(strategy, "lr") or "local" in inspect.signature(type(strategy)).parameters
     if takes_rule and strategy.jobs and "local.lr" not in strategy.unused_settings():
         rates["local.lr"] = getattr(next(iter(strategy.jobs.values())), "lr", None)
-    rates |= {f"strategy.{name}": getattr(strategy, name, None) for name in STRATEGY_RATES}
+    arguments = settings_of(strategy)  # an attribute may have the paper's symbol, as FedCompass's alpha has
+    rates |= {f"strategy.{name}": getattr(strategy, name, arguments.get(name)) for name in STRATEGY_RATES}
     if type(strategy.server) is not PlainStep:
         rates["server.lr"] = getattr(strategy.server, "lr", None)
     settings = [

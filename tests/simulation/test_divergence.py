@@ -14,7 +14,7 @@ from support import interrupted
 from support.written_runs import groups_of, write_run
 
 import fedsim
-from fedsim import LocalSGD, Stop, report
+from fedsim import LocalSGD, Stop, Strategy, report
 from fedsim.problems.convex import Bilinear, Quadratic
 from fedsim.report.comparison import compare
 from fedsim.report.run_metrics import how_diverged
@@ -76,6 +76,23 @@ def test_updates_of_a_wrong_shape_are_not_blamed_on_the_rate_alone(caplog: pytes
 
     fedsim.simulate(FedAvg(TooShort(steps=1)), Quadratic(), stop=Stop(rounds=2), clients=2, cohort=2)
     assert "all updates were rejected; the warnings above say why" in caplog.text
+
+
+def test_the_advice_names_a_rate_that_the_strategy_stores_under_another_name(caplog: pytest.LogCaptureFixture) -> None:
+    class Mixing(Strategy):
+        def __init__(self, local: LocalSGD, server_lr: float = 0.9) -> None:
+            super().__init__(local)
+            self.alpha = server_lr
+
+        def on_online(self, fed: Any, client: int) -> None:
+            fed.dispatch(client)
+
+        def on_reply(self, fed: Any, reply: Any) -> None:
+            fed.publish(fed.model + self.alpha * reply["delta"], used=[reply])
+            fed.dispatch(reply.client)
+
+    run(0.1, partial(Mixing, server_lr=500))
+    assert "lower local.lr (now 0.1) or strategy.server_lr (now 500)" in caplog.text
 
 
 def test_a_run_that_learns_is_not_announced(caplog: pytest.LogCaptureFixture) -> None:
