@@ -76,7 +76,7 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
     config = completed({key: value for key, value in run.config.items() if key not in (*_OF_THE_COMMAND, "group")})
     config |= {"out": None, "overwrite": False}
     choices, overrides = dict(run.manifest["choices"]), parse(read_words(words))
-    groups = {*_OF_THE_COMMAND, *(each.key_or_group for each in overrides if each.key_or_group in GROUPS)}
+    groups = [*_OF_THE_COMMAND, *(each.key_or_group for each in overrides if each.key_or_group in GROUPS)]
     of_groups, values = [], {}
     for each in overrides:
         key, text = each.key_or_group, str(each.input_line)
