@@ -109,6 +109,21 @@ def test_gradient_step_and_statistics_are_those_of_autograd_in_float64(make, nor
     close(stepped, x - 0.1 * expected)
 
 
+@pytest.mark.repeats_except(1)
+@pytest.mark.parametrize("norm", ["batch", "group"])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_in_half_precision_the_gradient_is_that_of_autograd_up_to_rounding(dtype, norm):
+    torch.manual_seed(0)
+    module = randomised(nn.Sequential(nn.Conv2d(2, 8, 3), NORMS[norm](8), nn.Tanh(), nn.Flatten(), nn.Linear(336, 3)))
+    problem = problem_of(lambda: module, dtype)
+    problem.prepare(3, Randomness(0))
+    inputs, labels = problem.examples(0)
+    gradient = gradients_of(problem).manual.gradient(problem.initial(), inputs, labels, None).double()
+    functional.cross_entropy(module.double()(inputs.double()), labels).backward()
+    expected = torch.cat([each.grad.flatten() for each in module.parameters()])
+    assert (gradient[: len(expected)] - expected).norm() < 10 * torch.finfo(dtype).eps * expected.norm()
+
+
 def fused_and_by_autograd(parts, x, training=True):
     """Output, gradients and statistics of the layer in C, and of the modules in float64."""
     module = nn.Sequential(*parts, nn.Flatten())
