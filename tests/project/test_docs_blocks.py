@@ -114,7 +114,7 @@ def write_inputs(page: str) -> None:
         saved = pretrained.save_inputs(Path("tiny"))
         for each in (text_tasks.tiny_model("llama"), text_tasks.tokenizer("llama")):
             each.save_pretrained(saved / "llama")
-        for name in ("tickets.jsonl", "sentences.jsonl"):
+        for name in ("tickets.jsonl", "chats.jsonl", "sentences.jsonl"):
             text_tasks.rows().to_json(name, orient="records", lines=True)
         for name, kind in STAND_INS.items():
             shutil.copytree(saved / kind, name)
