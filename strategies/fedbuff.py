@@ -64,7 +64,7 @@ class FedBuff(Asynchronous):
     """
 
     calls_aggregator = True  # allows robust rules, such as the median, in place of the mean
-    # Every method can read the buffer.
+    # These can all read the buffer, so a subclass that overrides one gets every update instead of a running sum.
     methods_with_replies = (
         "on_reply", "on_lost", "on_online", "on_timer", "on_message", "schedule", "local_steps", "message", "rounds",
         "views", "metrics", "own_models",

@@ -595,19 +595,19 @@ class Simulation(RestorableRun):
 
     @contextmanager
     def _attached(self) -> Iterator[None]:
-        """Context in which the parts of this run refer to it directly, and not :func:`~.state.weakly`.
+        """Context in which tasks, links and evaluation refer to this run directly, and not :func:`~.state.weakly`.
 
         This is faster, and the strategy gets the same ``fed`` in all calls.
         """
-        parts: tuple[Any, ...] = self.tasks, self.tasks.preparation, self.links, self.evaluation
+        holders: tuple[Any, ...] = self.tasks, self.tasks.preparation, self.links, self.evaluation
         before = self.tasks.sim
         try:
-            for part in parts:
-                part.sim = self
+            for holder in holders:
+                holder.sim = self
             yield
         finally:
-            for part in parts:
-                part.sim = before
+            for holder in holders:
+                holder.sim = before
 
     def finish(self, failed: int | None = None) -> None:
         """Record all tasks and messages that have not ended.

@@ -475,15 +475,15 @@ class Lifecycle:
         self, task: LiveTask, units: tuple[Tensor, ...], payload: dict[str, Tensor], result: TaskResult
     ) -> dict[str, Tensor]:
         """Return :meth:`_receive` of a narrow task. The update and the new state get the size of the whole model."""
-        part = Submodel(self.sim, self.preparation.narrowings[task.arguments.job], units)
-        with part.channel(task.client) as channel:
+        submodel = Submodel(self.sim, self.preparation.narrowings[task.arguments.job], units)
+        with submodel.channel(task.client) as channel:
             payload = self._receive(task, payload, channel)
         if result.state:
             states = self.client_states
-            result.state = part.put_into(states.held(task.client), result.state)
+            result.state = submodel.put_into(states.held(task.client), result.state)
             if states.budget is not None:
                 result.state = states.budget.keep(result.state)
-        return part.put_into({}, payload) | {HELD: part.held()}
+        return submodel.put_into({}, payload) | {HELD: submodel.held()}
 
     def _deliver_large(self, task: LiveTask, result: TaskResult, reply: Reply) -> None:
         """Pass the update of a large model to the strategy, and free all vectors that are no longer needed."""
