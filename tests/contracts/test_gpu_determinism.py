@@ -148,7 +148,6 @@ def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(ki
     assert is_marked(resumed) == (kind == "fused")
 
 
-@pytest.mark.slow
 def test_a_resumed_run_gives_busy_workers_the_same_stacks(tmp_path: Path, monkeypatch) -> None:
     stacks, submit = [], InlinePool.submit
 

@@ -97,6 +97,12 @@ def test_in_place_of_a_large_group_the_others_give_the_share_of_all_rows_up_to_h
     assert replaced
 
 
+def test_a_group_that_is_large_only_among_the_others_may_be_held_out():
+    groups = np.repeat(np.arange(7), [1000, 50, 1, 1, 1, 1, 1])
+    replaced = [seed for seed in range(60) if 0 in split(0.1, groups, seed=seed, keeps_large=False)[1]]
+    assert any(1 in groups[split(0.1, groups, seed=seed)[1]] for seed in replaced)
+
+
 @pytest.mark.parametrize(
     ("groups", "share", "kept", "held"),
     [

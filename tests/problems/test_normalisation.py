@@ -114,14 +114,16 @@ def test_gradient_step_and_statistics_are_those_of_autograd_in_float64(make, nor
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_in_half_precision_the_gradient_is_that_of_autograd_up_to_rounding(dtype, norm):
     torch.manual_seed(0)
-    module = randomised(nn.Sequential(nn.Conv2d(2, 8, 3), NORMS[norm](8), nn.Tanh(), nn.Flatten(), nn.Linear(336, 3)))
+    layers = nn.Conv2d(2, 8, 3, bias=False), NORMS[norm](8), nn.Tanh(), nn.Flatten(), nn.Linear(336, 3)
+    module = randomised(nn.Sequential(*layers))
     problem = problem_of(lambda: module, dtype)
     problem.prepare(3, Randomness(0))
     inputs, labels = problem.examples(0)
     gradient = gradients_of(problem).manual.gradient(problem.initial(), inputs, labels, None).double()
     functional.cross_entropy(module.double()(inputs.double()), labels).backward()
-    expected = torch.cat([each.grad.flatten() for each in module.parameters()])
-    assert (gradient[: len(expected)] - expected).norm() < 10 * torch.finfo(dtype).eps * expected.norm()
+    found = problem.layout.split(gradient)
+    for name, each in module.named_parameters():
+        assert (found[name] - each.grad).norm() < 10 * torch.finfo(dtype).eps * each.grad.norm(), name
 
 
 def fused_and_by_autograd(parts, x, training=True):

@@ -196,6 +196,13 @@ def test_a_metric_without_test_data_decides_itself() -> None:
         validation_column("personal_loss", ["personal_loss"], {})
 
 
+def test_a_criterion_warns_if_it_assumes_a_direction() -> None:
+    lines: list[str] = []
+    criterion_for([made_up_run(mine=[0.1], val_mine=[0.1])], "late", "mine", None, None, lines.append)
+    (line,) = lines
+    assert "--better" in line
+
+
 def test_a_criterion_takes_its_column_and_direction_from_the_runs() -> None:
     runs = [made_up_run(accuracy=[0.1], val_accuracy=[0.1], loss=[1.0], val_loss=[1.0])]
     assert criterion_for(runs, "late", None, None, None, print) == Criterion("val_accuracy", True, "late", None, 1)

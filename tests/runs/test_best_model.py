@@ -128,12 +128,14 @@ def test_a_patience_that_cannot_work_is_rejected(words: str, capsys: pytest.Capt
     assert capsys.readouterr().err.startswith(f"fedsim: {words.split()[0]}: ")
 
 
-@pytest.mark.repeats
 def test_epsilon_does_not_cover_a_choice_by_examples_of_clients(caplog: pytest.LogCaptureFixture) -> None:
     more = {"stop": fedsim.Stop(rounds=2, patience=5), "privacy": GaussianNoise(noise_by="client")}
     at_server = simulate("plain", None, **more)
     assert "epsilon" not in at_server.summary["best"]["metrics"]
     assert "early stopping" not in at_server.guarantee.not_covered
+    problem = fedsim.Classification(small().data, Mlp(6), Dirichlet(5), client_validation=0.2)
+    at_both = fedsim.simulate(FedAvg(weighting="uniform"), problem, clients=8, cohort=8, **more)
+    assert "early stopping" not in at_both.guarantee.not_covered
     assert "best model" not in caplog.text
     at_clients = simulate("personal", None, checkpoint=None, **more)
     assert "early stopping" in at_clients.guarantee.not_covered

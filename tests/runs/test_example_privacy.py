@@ -139,8 +139,8 @@ def test_code_of_the_user_is_listed_as_not_covered():
     assert RULE._private is None  # other runs use the same object
 
 
-def hospitals(out, seed=0, target=None, initial=None, **settings):
-    sites = np.repeat(list("abc"), [15, 30, 60])
+def hospitals(out, seed=0, target=None, initial=None, names="abc", **settings):
+    sites = np.repeat(list(names), [15, 30, 60])
     frame = pd.DataFrame({"age": np.arange(105.0) % 17, "site": sites, "label": np.arange(105) % 2})
     problem = fedsim.Classification(fedsim.Dataset.from_frame(frame, client="site"), partition=Natural(), **settings)
     more = {"stop": Stop(rounds=1, target=target), "seed": seed, "out": out, "initial": initial}
@@ -162,6 +162,21 @@ def test_sites_inherit_their_own_epsilon_from_a_run_with_another_seed(tmp_path):
     for site in second.clients.itertuples():
         both = [Releases(2, 1.1, rates[site.natural_client]), Releases(2, 1.1, site.sampling_rate)]
         assert site.epsilon == pytest.approx(composed_epsilon(both, 1e-5))
+
+
+def test_other_sites_inherit_the_largest_epsilon(tmp_path):
+    first = hospitals(tmp_path / "first")
+    second = hospitals(None, initial=first.path / "model.safetensors", names="abd")
+    worst = Releases(2, 1.1, first.clients["sampling_rate"].max())
+    for site in second.clients.itertuples():
+        assert site.epsilon == pytest.approx(composed_epsilon([worst, Releases(2, 1.1, site.sampling_rate)], 1e-5))
+
+
+@pytest.mark.parametrize(("delta", "warns"), [(0.0399, False), (0.04, True)])
+def test_a_delta_that_allows_to_publish_an_example_gets_a_warning(delta, warns, caplog):
+    problem = fedsim.Classification(small(1).data, partition=fedsim.data.Iid(), validation=0)  # 25 examples
+    fedsim.simulate(FedAvg(RULE), problem, clients=1, cohort=1, privacy=ExampleNoise(delta=delta), stop=Stop(rounds=1))
+    assert ("take < 1 / 25" in caplog.text) == warns
 
 
 @pytest.mark.repeats

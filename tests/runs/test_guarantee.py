@@ -223,11 +223,15 @@ def test_seeds_with_different_noise_have_one_configuration() -> None:
         ({}, {"system": fedsim.System(availability=Markov())}),
         ({"deadline": 0.1, "stragglers": "late"}, {}),
         ({}, {"stop": Stop(rounds=6, updates=10)}),
+        ({"deadline": 0.1}, {}),
+        ({"over_selection": 1.4}, {}),
+        ({}, {"system": fedsim.System(faults=Faults(dropout=0.2))}),
     ],
 )
 def test_unknown_participation_gets_the_noise_of_the_worst_case(round: Any, more: Any, caplog: Any) -> None:
     assert simulate(fedavg(**round), GaussianNoise(epsilon=8), **more).guarantee.epsilon <= 8
     assert "worst case" in caplog.text
+    assert ("may end before its last round" if "stop" in more else "how often each client takes part") in caplog.text
 
 
 def test_an_epsilon_without_a_bound_is_rejected_with_the_remedy() -> None:

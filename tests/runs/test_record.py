@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+import torch
 from support import own_method, stored_runs
 from support.releases import unpacked
 
@@ -25,9 +26,12 @@ from fedsim.configuration.choices import CONFIG_FOLDER, PROVIDED, load_choice, p
 from fedsim.configuration.constructors import build
 from fedsim.core.arguments import described, settings_of
 from fedsim.core.evidence import MOST, evidence_in
+from fedsim.data import Iid
 from fedsim.devices.compute import ConstantCompute
+from fedsim.problems.models import Logistic
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.parts import PARTS
+from fedsim.strategies.fedamd import FedAMD
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
 
@@ -102,6 +106,36 @@ def test_evidence_divides_runs_unless_it_differs_with_each_seed(seeds, values, e
     assert groups == expected
     wanted = [True] if named else []
     assert [f"differ in {named}" in line for line in lines] == wanted
+
+
+def test_attributes_that_a_program_gives_to_several_parts_all_divide_runs():
+    def run(mode, speed):
+        strategy, compute = Keeping(), Instant()
+        strategy.args, compute.args = Namespace(mode=mode), Namespace(speed=speed)
+        return simulate(strategy, system=fedsim.System(compute))
+
+    cases = [("a", 1), ("b", 1), ("a", 2)]
+    groups, _ = grouped([run(*each) for each in cases])
+    assert groups.keys() == {f"args.mode={mode}, compute.args.speed={speed}" for mode, speed in cases}
+
+
+def test_the_augmentation_of_a_data_set_is_a_setting():
+    def run(augment):
+        x, y = torch.rand(8, 1, 4, 4, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 2
+        problem = fedsim.Classification(fedsim.Dataset(x, y, x, y, 2, augment=augment), Logistic(), Iid())
+        return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=1), clients=2, cohort=2)
+
+    assert [run(each).settings["data.augment"] for each in (["flip"], None)] == [["flip"], None]
+
+
+def test_a_further_job_is_a_setting_only_if_it_is_changed_after_the_constructor():
+    def jobs_of(strategy):
+        return {key: each for key, each in simulate(strategy).settings.items() if ".jobs" in key}
+
+    changed = FedAMD()
+    changed.jobs["anchor"] = changed.jobs["anchor"].replace(lr=0.125)
+    assert jobs_of(FedAMD()) == {}
+    assert jobs_of(changed)["strategy.jobs.anchor.lr"] == 0.125
 
 
 def test_results_that_a_program_collects_divide_no_runs():

@@ -143,6 +143,15 @@ def test_a_larger_budget_starts_from_the_longest_run_that_it_would_repeat(words,
     assert continue_shorter([run], {"long": path}, folder) == [launched]  # as after a stop
 
 
+@pytest.mark.parametrize(("further", "continues"), [(0, False), (1, True)])
+def test_a_run_that_has_overshot_to_the_larger_budget_is_not_continued(further, continues, tmp_path):
+    first = planned("rounds=null", "bytes=1", "checkpoint.keep_final=true", f"out={tmp_path / 'short'}")
+    used = int(Assembly(first.config, first.choices).run().column("bytes")[-1])
+    assert used > 1
+    continue_shorter([planned("rounds=null", f"bytes={used + further}")], {"long": tmp_path / "long"}, tmp_path)
+    assert (tmp_path / "long").exists() == continues
+
+
 def test_a_run_that_the_study_still_needs_and_a_folder_in_use_are_left_alone(shorter, tmp_path):
     folder, run = Path(shutil.copytree(shorter, tmp_path / "final")), planned("rounds=4")
     continue_shorter([run], {"long": folder / "long", "needed": folder / "3"}, folder)
