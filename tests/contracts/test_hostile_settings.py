@@ -46,6 +46,7 @@ def required(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
         (data / name).touch()
     presence = {"device": np.array([0]), "online": np.zeros(1), "offline": np.ones(1)}
     write_trace(trace, dict.fromkeys(("seconds_per_step", "down", "up", "period"), np.full(1, 2.0)), presence)
+    (data / "devices.csv").write_text("online_probability\n0.5\n")
     (data / "edges.txt").write_text("0,1\n")
     (data / "parts.txt").write_text("0: 0 1\n1: 2\n")
     images = ("cifar10", "cifar100", "emnist", "fashion_mnist", "fashion_mnist_rgb", "mnist")
@@ -59,6 +60,7 @@ def required(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
         ("partition", "size"): {"sizes": [1, 2]},
         ("partition", "file"): {"path": str(data / "parts.txt")},
         ("schedule", "refined"): {"norms": [3.0, 2.0, 1.0]},
+        ("availability", "trace_bernoulli"): {"path": str(data / "devices.csv")},
         **{(group, "trace"): {"path": str(trace)} for group in ("compute", "network", "availability")},
     }
 

@@ -268,6 +268,7 @@ NO_HOOKS = {
     "narrowed",
     "require_zero",
     "require_sgd",
+    "require_common_rate",
     "require_known_duration",
     "uses_sgd",
     "trains_alone",
