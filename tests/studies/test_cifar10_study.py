@@ -88,8 +88,9 @@ from fedsim.problems.models import ResNet18Gn
 
 class Net(ResNet18Gn):
     def build(self, shape, outputs):
-        return nn.Sequential(nn.Conv2d(3, 4, 8, 8), nn.GroupNorm(2, 4), nn.Flatten(), nn.Linear(64, outputs))
+        return nn.Sequential(nn.Conv2d(3, 4, 8, 8), nn.GroupNorm(2, 4), nn.GELU(), nn.Flatten(), nn.Linear(64, outputs))
 """
+"""With GELU it is trained by autograd, as the ResNet is. The manual GroupNorm would round otherwise than 0.6.0."""
 
 STOPPED_STUDY = """
 import contextlib, json, shutil, sys
