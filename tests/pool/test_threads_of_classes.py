@@ -318,6 +318,12 @@ def test_ctrl_c_ends_threads_that_train(is_lazy: bool, monkeypatch: pytest.Monke
             os.kill(os.getpid(), signal.SIGINT)
         return plain(*given)
 
+    def press_again(dropped: Any) -> None:
+        """Python drops a KeyboardInterrupt that is raised in a finalizer, and the run would go on for hours."""
+        if dropped.exc_type is KeyboardInterrupt:
+            once.release()
+
+    monkeypatch.setattr("sys.unraisablehook", press_again)
     monkeypatch.setattr(Supervised, "_batch", pressing)
     monkeypatch.setattr(fedsim.LocalSGD, "local_steps", lambda _, clients, samples: np.full(len(clients), 10**6))
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
