@@ -76,9 +76,11 @@ def test_a_private_ray_answers_its_own_processes_only(
     assert ray.cluster_resources()["object_store_memory"] <= 0.3 * 1000 * 2**20
     pool.submit([task_input(0)])
     assert checked(pool.result(0)).steps == 1
+    sockets = [each for each in psutil.net_connections("tcp") if each.status == "LISTEN"]
+    # After the sockets: the agent gets its name just before it listens.
     own = {process.pid: process.name() for process in psutil.Process().children(recursive=True)}
     own[os.getpid()] = "driver"
-    listening = [each for each in psutil.net_connections("tcp") if each.status == "LISTEN" and each.pid in own]
+    listening = [each for each in sockets if each.pid in own]
     assert {each.laddr.ip.removeprefix("::ffff:") for each in listening} == {"127.0.0.1"}
     ports = [each.laddr.port for each in listening if "Agent" not in own[each.pid]]
     (node,) = ray.nodes()
@@ -86,7 +88,8 @@ def test_a_private_ray_answers_its_own_processes_only(
     for user in (0, OTHER_USER) if os.geteuid() == 0 else (0,):
         codes, socket_opened = asked(user, "", ports, path)
         assert len(codes) == len(ports) >= 5  # the head, two of the node's, the driver, the worker
-        assert all("UNAUTHENTICATED" in found for found in codes.values()), codes
+        others = [port for port, found in codes.items() if "UNAUTHENTICATED" not in found]
+        assert not [(own[each.pid], codes[port]) for each in listening if (port := str(each.laddr.port)) in others]
         assert all(set(found) <= {"UNAUTHENTICATED", "UNIMPLEMENTED"} for found in codes.values()), codes
         assert socket_opened == (user == 0)
         assert asked(user, token.swapcase()[::-1], ports, path)[0] == codes
