@@ -545,6 +545,8 @@ _NINTH = (
     ("problems.gradients.layers", "problems.gradients.conversion", "damages_memory"),
 )
 
+_TENTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -579,6 +581,7 @@ ROWS = (
     *_rows("2d024e21", False, _SEVENTH),
     *_rows("ad4efa57", False, _EIGHTH),
     *_rows("901774b2", False, _NINTH),
+    *_rows("aca804af", False, _TENTH),
 )
 """The table, the oldest release first."""
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
+from fedsim.runs.grouping.corrections import release_number
 from fedsim.runs.loading import Warn
 from fedsim.runs.pause_marks import PRUNED, mark_pause
 from fedsim.runs.provenance.identity import with_files_of
@@ -87,7 +88,7 @@ class StageRuns:
                 "study again"
             )
         if older := [run for run in self._results.values() if _has_other_fedsim(run)]:
-            versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}))
+            versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}, key=release_number))
             unknown = any("own_code" not in run.manifest for run in older)
             self._warn(
                 f"{stage}: {len(older)} of {len(self._results)} runs were made with other code of fedsim ({versions})"

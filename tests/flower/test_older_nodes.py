@@ -22,7 +22,9 @@ from fedsim.flower.newer_settings import ADDED, set_apart
 from fedsim.flower.node.learner import SERVER_GROUPS
 from fedsim.runs.grouping.corrections import release_number
 
-OLDER = sorted(path.name for path in RELEASES.glob("*.*.*") if release_number(path.name) >= (0, 5))
+OLDER = sorted(
+    (path.name for path in RELEASES.glob("*.*.*") if release_number(path.name) >= (0, 5)), key=release_number
+)
 
 
 def for_older_nodes(config):

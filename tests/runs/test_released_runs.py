@@ -24,12 +24,12 @@ from fedsim.cli.main import main
 from fedsim.configuration.stored import completed
 from fedsim.report import make_report
 from fedsim.runs.grouping import corrections
-from fedsim.runs.grouping.corrections import correction_warnings
+from fedsim.runs.grouping.corrections import correction_warnings, release_number
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.provenance.added_settings import changed_settings
 from fedsim.runs.provenance.identity import PROCESSOR, implied_by
 
-RELEASES = sorted(path.parent for path in FOLDER.glob("*/settings.json"))
+RELEASES = sorted((path.parent for path in FOLDER.glob("*/settings.json")), key=lambda path: release_number(path.name))
 NAMES = [*COMMANDS, *PROGRAMS]
 
 CORRECTED = {("0.1.0", "python_private"), ("0.2.0", "buffered_state")}
@@ -39,7 +39,7 @@ starts from the state of its client's update in the buffer."""
 OLD_RULE = dict.fromkeys(("buffered_state", "peers", "python_peers", "gossip", "dpsgd"), ("0.1.0", "0.2.0"))
 """Runs that began with a rule of these releases that is corrected since, so that they differ from new runs."""
 
-SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"}
+SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"}
 """The releases since which the order of sums has not changed."""
 
 
@@ -141,7 +141,8 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
             complete = fedsim.load(f"complete/{name}")
             assert metrics == pytest.approx(complete.summary["metrics"], rel=1e-3)
             # Since 0.9.0, a new run computes this model's BatchNorm without autograd. A resumed one keeps its bits.
-            assert_ends_as_in_its_release(uninterrupted, complete, has_other_sums=name == "narrow")
+            has_other_sums = name == "narrow" and release_number(release.name) < (0, 9)
+            assert_ends_as_in_its_release(uninterrupted, complete, has_other_sums)
         assert_same_results(resumed, uninterrupted)
         assert resumed.summary["metrics"] == pytest.approx(metrics, rel=1e-3)
     new_seed = run_again(name, 1)

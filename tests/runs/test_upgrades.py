@@ -24,6 +24,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.legacy import migrations
 from fedsim.legacy.names import stored_name
+from fedsim.runs.grouping.corrections import release_number
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import CheckpointError
@@ -213,7 +214,8 @@ def test_a_move_does_not_allow_a_class_in_checkpoints(tmp_path: Path, monkeypatc
 def test_released_classes_keep_their_stored_names() -> None:
     """A class that has moved must be in the table of released names, under the module of its first release."""
     names_of: dict[type, list[str]] = {}
-    for path in sorted(Path(__file__).parents[1].glob("releases/*/names.txt")):
+    lists = Path(__file__).parents[1].glob("releases/*/names.txt")
+    for path in sorted(lists, key=lambda each: release_number(each.parent.name)):
         earlier = set(names_of)
         for name in (line.partition("(")[0] for line in path.read_text().splitlines()):
             module, _, last = name.rpartition(".")

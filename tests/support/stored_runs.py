@@ -131,6 +131,15 @@ COMMANDS = {
     "afa_cd": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=afa_cd",
     "afa_cs": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=afa_cs",
     "periodic": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=fedfix",
+    "own_rates": f"{QUADRATIC} cohort=3 local.lr=[0.1,0.05,0.02,0.1,0.05,0.02] schedule.warmup=4 "
+    "availability=bernoulli availability.p=[0.9,0.9,0.9,0.5,0.5,0.5]",
+    "slow_classes": f"{TABLE} {BUFFERED} compute.slow_classes=[1]",
+    "device_groups": f"{QUADRATIC} cohort=3 compute=trace compute.path=groups.csv availability=trace_bernoulli "
+    "availability.path=groups.csv availability.slot=round",
+    "client_curves": f"{TABLE} cohort=3 problem.client_test=0.25 client_eval_every=2 problem.evaluate_train=true "
+    "problem.metrics=[accuracy,precision]",
+    "batch_norm": f"{TABLE} cohort=3 model.batch_norm=true",
+    "konect": f"{QUADRATIC} strategy=dfedavg topology=file topology.path=out.ring",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
@@ -235,6 +244,7 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
     "python_tracking": lambda: {"strategy": carrying_method.Tracking(), "compression": fedsim.TopK(0.5), "cohort": 6},
     "python_short": lambda: {"strategy": FedAvg(carrying_method.Short(steps=4))},
     "python_rho": lambda: {"strategy": carrying_method.RisingRho()},
+    "python_windows": lambda: {"strategy": FedAvg(), "problem": fedsim.Regression(windows(), Mlp(3), Iid())},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
@@ -242,6 +252,12 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
 def several(**shares: float) -> fedsim.Classification:
     table = TableFile("table.csv", label="label", scaling="none")
     return fedsim.Classification(table, [Mlp(3), Mlp([4, 3])], Iid(), **shares)
+
+
+def windows() -> tuple[np.ndarray, np.ndarray]:
+    """Return windows of two series in 0 to 1, which are encoded as images, and a number for each."""
+    x = (np.arange(96 * 8, dtype=np.float32) % 17 / 16).reshape(96, 4, 2)
+    return x, x[:, -1, 0]
 
 
 def simulate(name: str, **more: Any) -> fedsim.Run:
@@ -309,6 +325,8 @@ def make_inputs() -> None:
     Path("parts.json").write_text(json.dumps({client: list(range(client, 78, 6)) for client in range(6)}))
     Path("graph.adjlist").write_text("0 1 2 3\n1 2\n3 4 5\n4 5\n")
     Path("arrows.csv").write_text("from,to\n0,1\n1,2\n2,3\n3,4\n4,5\n5,0\n0,3\n")
+    Path("out.ring").write_text("% sym unweighted\n% 6 6 6\n1 2\n2 3\n3 4\n4 5\n5 6\n6 1\n")
+    Path("groups.csv").write_text("seconds_per_step,online_probability\n0.1,0.9\n1,0.5\n")
     Path("named.json").write_text(json.dumps({name: list(range(at, 78, 6)) for at, name in enumerate("fbdace")}))
     Path("named.adjlist").write_text("a b c d\nb c\nd e f\ne f\n")
     text_tasks.rows(30)[["messages", "words", "tags"]].to_json("texts.jsonl", orient="records", lines=True)

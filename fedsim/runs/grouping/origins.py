@@ -152,6 +152,8 @@ def _differences(origins: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     for name in dict.fromkeys(name for origin in origins for name in origin):
         # A run records only the libraries that it has used, but the lack of a GPU is a difference.
         values = sorted({str(each.get(name)) for each in origins if name in each or name in _EVEN_IF_MISSING})
+        if name == "fedsim":  # 0.9.0 before 0.10.0
+            values.sort(key=lambda version: [each.zfill(9) for each in version.split(".")])
         if len(values) > 1:
             texts[name] = f"{name} ({', '.join(values)})"
     return texts
