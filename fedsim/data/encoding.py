@@ -11,13 +11,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.arrays import as_inputs
 from fedsim.data.scaling import Moments, as_bytes, as_pixels, channel_moments, given_moments, standardised, white_value
 from fedsim.data.target_kinds import TARGET_KINDS, target_kind
 
 SCALINGS = ("images", "features", "all", "none")
 """Allowed values of ``scaling``, see :meth:`fedsim.Dataset.from_arrays`."""
+
+LARGEST_UNSCALED = 32
+"""After training on values in 0 to 1, new fractions up to this number have the same scale, like a sensor's value above
+its earlier maximum. Larger ones are pixels in 0 to 255 that were resized."""
+
+ROUNDING = 1e-3
+"""By how much rounding may move a value out of 0 to 1."""
 
 IN_ORDER = "clients_in_order"
 """The key in ``Encoding.inputs`` of a run whose clients keep the order of their numbers, if all take part."""
@@ -127,7 +134,11 @@ class Encoding:
             return x
         mean, deviation = torch.tensor(self.moments, dtype=torch.float64).T[:, :, None]
         raw: Tensor = (x.reshape(len(x), len(mean), -1) * deviation.where(deviation > 0, 1.0) + mean).reshape(x.shape)
-        return raw.clamp(0, 1) * self.white if self.scaling == "images" else raw
+        if self.scaling != "images":
+            return raw
+        if self.white == 1 and (raw > 1 + ROUNDING).any():  # values that have kept their scale
+            return raw.clamp(min=0)
+        return raw.clamp(0, 1) * self.white
 
     def _shaped(self, x: Tensor, where: str) -> Tensor:
         given = tuple(x.shape[1:])
@@ -140,12 +151,17 @@ class Encoding:
         raise ConfigError(f"{where}: an example has shape {list(given)}, the model takes {list(self.shape)}")
 
     def _pixels(self, x: Tensor, where: str) -> Tensor:
-        """Convert images to bytes, or else to floats in 0 to 1."""
+        """Convert images to bytes, or else to floats in which 1 is white."""
         if x.dtype is torch.uint8:
             return x
         low, high = (float(each) for each in torch.aminmax(x))
         if low < 0 or high > 255:
-            raise ConfigError(f"{where}: values are {low:g} to {high:g}, but pixels are 0 to {self.white}")
+            raise ConfigError(
+                f"{where}: values are {low:g} to {high:g}, but pixels are 0 to {self.white}; give raw pixels, or "
+                "train with scaling='none' if these are no images"
+            )
+        if self.white == 1 and high > 1:
+            return _above_one(x, high, where)
         white = 255 if high > 1 else 1 if x.is_floating_point() and x.frac().any() else self.white
         pixels = as_bytes(x, white)
         return x.float() / white if pixels is None else pixels
@@ -158,6 +174,23 @@ class Encoding:
 
 EARLIER = Encoding(inputs={"kind": "fedsim 0.2.0"})
 """Stands for the way in which fedsim 0.1.0 read files, with its mistakes. Runs that it began are resumed with it."""
+
+
+def _above_one(x: Tensor, high: float, where: str) -> Tensor:
+    """Convert values up to ``high > 1`` for a model that was trained on 0 to 1: to bytes, or to floats of its scale."""
+    if high <= 1 + ROUNDING:
+        return x.float()
+    if (pixels := as_bytes(x, 255)) is not None:
+        return pixels
+    found = f"{where}: values reach {high:g}, but the training inputs were 0 to 1"
+    if high <= LARGEST_UNSCALED:
+        warn_once(f"{found}; assumed that they have the same scale. If they are pixels in 0 to 255, divide them by 255")
+        return x.float()
+    warn_once(
+        f"{found}; assumed that they are pixels, and divided all by 255. If they are no images, train with "
+        "scaling='none'"
+    )
+    return x.float() / 255
 
 
 def shaped_inputs(where: str, x: Any, shape: Sequence[int] | None) -> Tensor:

@@ -73,7 +73,7 @@ def as_pixels(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor] |
         kinds = [str(each.dtype).removeprefix("torch.") for each in (train, test)]
         raise ConfigError(
             f"{name}: x_train is {kinds[0]} in 0 to {maximum}, x_test {kinds[1]} in {low:g} to {high:g}; give both "
-            "alike"
+            "alike, or scaling='none' if these are no images"
         )
     # Bytes take a quarter of the memory, and their mean is computed exactly.
     train_bytes, test_bytes = as_bytes(train, maximum), as_bytes(test, maximum)
