@@ -16,18 +16,22 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.process.threads import in_calling_thread
-from fedsim.core.randomness import seeded
+from fedsim.core.randomness import cpu_generator, seeded
 from fedsim.data.batches import Inputs, inputs_and_target, map_tensors, moved, stacked, stacked_inputs
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import IGNORED
 from fedsim.data.scaling import Moments, rescaled
 from fedsim.data.target_kinds import target_kind
+from fedsim.data.transform_seeds import seed_transforms, seedable
 
 Collate = Callable[[list[Any]], Any]
 """Joins a list of examples to a batch: a mapping, or a tuple of inputs and targets."""
 
 READ_TWICE = 16
 """Number of examples that are read a second time, to detect random transformations."""
+
+TRANSFORM_TRIALS = 32
+"""Number of examples on which a transform with its own generator is tried. MONAI's act on a tenth by default."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,6 +73,8 @@ class Examples:
     moments: Moments | None = None
     unordered: str = field(default="", compare=False, repr=False)
     """A hash of all examples in ``source`` that does not depend on their order."""
+    has_random_transform: bool = field(default=False, compare=False, repr=False)
+    """The result of :func:`transform_is_random` for ``source``."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -133,7 +139,16 @@ class Examples:
         return replace(other, fingerprint=(*self.fingerprint[:1], batch_sha256))
 
     def items(self, positions: NDArray[np.int64]) -> list[Any]:
-        """Read the examples at some positions of ``source``."""
+        """Read the examples at some positions of ``source``. Within ``seeded``, its transform follows that seed."""
+        if self.has_random_transform:
+            seed = int(torch.randint(2**62, (), generator=cpu_generator()))  # so `has_drawn` shows the augmentation
+        else:
+            seed = cpu_generator().initial_seed()  # a draw would change the numbers that other transformations get
+        seed_transforms(self.source, positions.tolist(), seed)
+        return self.unseeded_items(positions)
+
+    def unseeded_items(self, positions: NDArray[np.int64]) -> list[Any]:
+        """As :meth:`items`, but a transform goes on with the present state of its own generator."""
         read_many = getattr(self.source, "__getitems__", None)  # as torch's DataLoader; faster for Hugging Face
         return list(read_many(positions.tolist()) if read_many else (self.source[at] for at in positions.tolist()))
 
@@ -193,9 +208,25 @@ def hashable(value: Any) -> Any:
 
 def first_sha256(source: Any, seed: int) -> str:
     """Return the hash of the first examples of a data set, which are read with seeded generators."""
+    return _sha256(source, range(min(len(source), READ_TWICE)), seed, seed)
+
+
+def transform_is_random(source: Any) -> bool:
+    """Return whether examples from all parts of a data set depend on the seed of a transform's own generator."""
+    if not len(source):
+        return False
+    for trial in range(TRANSFORM_TRIALS):
+        at = [trial * (len(source) - 1) // (TRANSFORM_TRIALS - 1)]
+        if seedable(source, at) and _sha256(source, at, trial, 2 * trial) != _sha256(source, at, trial, 2 * trial + 1):
+            return True
+    return False
+
+
+def _sha256(source: Any, positions: Sequence[int], seed: int, transform_seed: int) -> str:
     total = hashlib.sha256()
     with seeded(seed):
-        for position in range(min(len(source), READ_TWICE)):
+        seed_transforms(source, positions, transform_seed)
+        for position in positions:
             total.update(content_sha256(hashable(source[position])).encode())
     return total.hexdigest()
 

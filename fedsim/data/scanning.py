@@ -17,10 +17,11 @@ from fedsim.core.randomness import seeded
 from fedsim.data.arrays import as_array, fixed_split
 from fedsim.data.assignment import assign_test, assign_training, known_test_clients
 from fedsim.data.batches import inputs_and_target
-from fedsim.data.examples import Examples, first_sha256, hashable
+from fedsim.data.examples import Examples, first_sha256, hashable, transform_is_random
 from fedsim.data.hashing import content_sha256
 from fedsim.data.labels import client_texts
 from fedsim.data.target_kinds import Kept, Known, target_kind
+from fedsim.data.transform_seeds import seed_transforms, seeding_advice
 
 
 class Scan(NamedTuple):
@@ -91,8 +92,11 @@ def _check_counts(parts: list[Examples], labels: list[Tensor], ids: Tensor | Non
 
 def _scanned(part: Examples, scan: Scan, labels: Tensor, known: Known) -> Examples:
     """Return examples with their hashes, labels and classes."""
+    with part.naming_errors():
+        has_random_transform = transform_is_random(part.source)
     return replace(
         part,
+        has_random_transform=has_random_transform,
         fingerprint=(scan.sha256,),
         unordered=scan.unordered,
         labels=labels if part.targets == "classes" else None,
@@ -114,6 +118,7 @@ def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: boo
     total, found, clients, largest, summed = hashlib.sha256(), [], [], 0, 0
     if fingerprint is None or needs_labels or needs_classes or client:
         with seeded(0), part.naming_errors():
+            seed_transforms(part.source, range(len(part)), 0)
             for position in range(len(part)):
                 item = part.source[position]
                 if fingerprint is None:
@@ -132,8 +137,8 @@ def _scan(part: Examples, labels: Any, fingerprint: str | None, is_training: boo
 def _check_repeatable(part: Examples) -> None:
     if first_sha256(part.source, 0) != first_sha256(part.source, 0):
         raise ConfigError(
-            "an example changed when it was read a second time with the same seed; draw random numbers from the "
-            "global generators of torch, NumPy or Python, and keep no state in the data set"
+            "an example changed when it was read a second time with the same seed; keep no state in the data set and "
+            f"use the global random generators, or {seeding_advice()}"
         )
 
 

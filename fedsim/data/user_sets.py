@@ -12,7 +12,8 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets
-from fedsim.data.examples import first_sha256, is_indexable, unreadable_example
+from fedsim.data.examples import first_sha256, is_indexable, transform_is_random, unreadable_example
+from fedsim.data.transform_seeds import seed_transforms
 
 if TYPE_CHECKING:
     pass
@@ -126,6 +127,7 @@ def inputs_and_labels(part: Any) -> tuple[Any, Any]:
     for each in part.datasets if isinstance(part, ClientSets) else [part]:  # clients may differ in transformations
         check_repeats(f"data={name}", each)
     try:
+        seed_transforms(part, range(len(part)), 0)  # a transform may act too rarely for the check
         pairs = [_example(part[position]) for position in range(len(part))]
     except ConfigError as error:
         raise type(error)(f"data={name}: {error}") from error.__cause__
@@ -137,7 +139,7 @@ def inputs_and_labels(part: Any) -> tuple[Any, Any]:
 def check_repeats(name: str, part: Any) -> None:
     """Raise :class:`NoTensorError` if a data set has random transformations."""
     try:
-        is_random = first_sha256(part, 0) != first_sha256(part, 1)
+        is_random = first_sha256(part, 0) != first_sha256(part, 1) or transform_is_random(part)
     except Exception as error:  # the data set is user code
         raise unreadable_example(name, error) from error
     if is_random:

@@ -199,7 +199,7 @@ def _text_batches(
 def _read_batches(examples: Examples, size: int) -> Iterator[Any]:
     for start in range(0, len(examples), size):
         with examples.naming_errors():
-            inputs = examples.joined(examples.items(examples.rows[start : start + size]))[0]
+            inputs = examples.joined(examples.unseeded_items(examples.rows[start : start + size]))[0]
         yield _as_read(inputs, examples.moments)
 
 
