@@ -45,7 +45,7 @@ _OWN_COLUMNS = {
 
 _SHARES = {
     "accuracy", "auc", "average_precision", "balanced_accuracy", "c_index", "entity_f1", "macro_f1", "precision",
-    "recall", "sensitivity", "specificity",
+    "recall", "sensitivity", "specificity", "dice", "iou",
 }  # fmt: skip
 
 TRAIN_SET = "train_set_"

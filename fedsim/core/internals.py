@@ -23,5 +23,6 @@ NAMES = {
     "torch.ops.aten": "_trilinear _grouped_mm",
     "torch.utils": "_contextlib",
     "torch.utils._python_dispatch": "TorchDispatchMode",
+    "torch.utils._python_dispatch.TorchDispatchMode": "_should_skip_dynamo",
     "torch.utils._pytree": "tree_leaves tree_map tree_map_only",
 }

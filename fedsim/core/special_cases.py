@@ -21,6 +21,9 @@ AWAITED_GOSSIP = "awaited_gossip"
 MISREAD_GRAPH = "misread_graph"
 """An earlier release has begun the run with other edges than its file with ``%`` comments has."""
 
+BROADCAST, IGNORED_CLASS, UNPADDED = "broadcast_function", "ignored_class", "unpadded_evaluation"
+"""Keys of the manifest of a run that an earlier release has begun with a wrong loss or metric."""
+
 GPU_ROUNDING = "gpu_rounding"
 """A GPU has run fused backward passes in stacks, large pieces of DP-SGD, the strict mode or the server's passes."""
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fedsim.core.checks import check_choice, check_int, without_omegaconf
 from fedsim.core.errors import ConfigError
+from fedsim.core.randomness import seeded
 from fedsim.data.arrays import as_inputs
 from fedsim.data.assignment import (
     Assignment,
@@ -28,12 +29,13 @@ from fedsim.data.assignment import (
     known_test_clients,
 )
 from fedsim.data.augmentation import check_augment
-from fedsim.data.batches import LABEL_COLUMNS
+from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import has_data_sets, joined, joined_test, suggesting_clients
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
-from fedsim.data.examples import Collate, Examples, as_features
+from fedsim.data.examples import Collate, Examples, as_features, hashable
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
+from fedsim.data.given import AsGiven, example_shape
 from fedsim.data.hashing import content_sha256, unordered_sha256
 from fedsim.data.holding_out import Ties
 from fedsim.data.labels import (
@@ -120,6 +122,7 @@ class Dataset:
         tested: the groups and the fold of the test examples; None if they have neither.
         test_is_split_off: whether the test examples are a fifth of the given examples.
         scaling_is_chosen: whether the user has given another ``scaling`` than the default.
+        as_given: the shapes of an example and the dtype of its label before their conversion.
 
     Raises:
         ConfigError: for empty, mismatched or non-finite arrays, and for labels outside the classes.
@@ -148,6 +151,7 @@ class Dataset:
     tested: Tested | None = field(default=None, compare=False, repr=False)
     test_is_split_off: bool = field(default=False, compare=False, repr=False)
     scaling_is_chosen: bool = field(default=False, compare=False, repr=False)
+    as_given: AsGiven | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "classes", target_kind(self.targets).checked_classes(self.targets, self.classes))
@@ -173,6 +177,8 @@ class Dataset:
                     f"{self.name}: {part}_y has {len(outside)} labels out of range, the first is {int(outside[0])}; "
                     f"allowed: 0 to {self.classes - 1}"
                 )
+            if self.as_given is None:
+                object.__setattr__(self, "as_given", AsGiven.of(example_shape(self.train_x), self.train_y))
             object.__setattr__(self, f"{part}_x", x)
             object.__setattr__(self, f"{part}_y", y)
         if self.shape != tuple(self.test_x.shape[1:]):
@@ -307,6 +313,7 @@ class Dataset:
         data = cls(
             x[0], labels[0], x[1], labels[1], *fields, notes + of_test.notes, fitted, remake, tested,
             test_is_split_off=x_test is None, scaling_is_chosen=scaling != "images",
+            as_given=AsGiven.of(example_shape(x_train) if shape is None else shape, y_train),
         )  # fmt: skip
         vars(data)[_GIVEN_EXAMPLES] = examples
         return data
@@ -388,7 +395,8 @@ class Dataset:
         )
         parts = [replace(first, source=each, rows=np.arange(len(each))) for each in sources]
         given = [labels] * len(parts) if labels is None or not has_test else labels
-        data = cls(**lazy_fields(parts, given, clients, fingerprint, test_clients), augment=check_augment(augment))
+        fields = lazy_fields(parts, given, clients, fingerprint, test_clients)
+        data = cls(**fields, augment=check_augment(augment), as_given=_as_given(first))
         return data if mean is None and std is None else data.with_scaling(mean, std)
 
     def with_scaling(self, mean: Any, std: Any) -> Dataset:
@@ -713,6 +721,18 @@ def _scaled(
     if shape is not None:
         fitted = replace(fitted, inputs={**fitted.inputs, "rows": list(shape)})
     return x, fitted
+
+
+def _as_given(examples: Examples) -> AsGiven:
+    """Describe lazy examples. Only the axes of bytes are changed, and only without ``collate``."""
+    shape: tuple[int, ...] = ()
+    if examples.collate is None:
+        with seeded(0):
+            inputs = inputs_and_target(examples.items(examples.rows[:1])[0], examples.label)[0]
+        first = hashable(next(iter((*inputs.args, *inputs.kwargs.values())), None))
+        if str(getattr(first, "dtype", "")).endswith("uint8"):
+            shape = first.shape
+    return AsGiven.of(shape, examples.first_batch()[1])
 
 
 def _made_columns(part: Any, label: str | None) -> list[str]:

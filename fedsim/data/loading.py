@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import ConfigError
@@ -50,15 +51,34 @@ def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
     """
     if isinstance(data, (Dataset, Source)) and not isinstance(data, type):  # the class of a source has load(), too
         return data
-    train = data["train"] if isinstance(data, Mapping) and "train" in data else data
-    if hasattr(train, "column_names"):  # only data sets of Hugging Face have this attribute
+    if _is_huggingface(data):
         return Dataset.from_huggingface(data, targets=targets)
     parts = _train_and_test(data)
     try:
         arrays = [array for part in parts for array in inputs_and_labels(part)]
     except NoTensorError:
         return Dataset.from_examples(*parts, targets=targets, name=f"data={type(parts[0]).__name__}")
-    return Dataset.from_arrays(*arrays, targets=targets)
+    try:
+        return Dataset.from_arrays(*arrays, targets=targets)
+    except ConfigError as error:
+        with suppress(ConfigError):
+            return unscaled_data(data, targets, str(error))
+        raise
+
+
+def unscaled_data(data: Any, targets: str, reason: str) -> Dataset:
+    """As :func:`as_source` with ``scaling="none"``, for examples that could not be used as images for a ``reason``."""
+    if _is_huggingface(data):
+        converted = Dataset.from_huggingface(data, targets=targets, scaling="none")
+    else:
+        arrays = [array for part in _train_and_test(data) for array in inputs_and_labels(part)]
+        converted = Dataset.from_arrays(*arrays, targets=targets, scaling="none")
+    return converted.described(f'read with scaling="none", since they cannot be used as images ({reason})')
+
+
+def _is_huggingface(data: Any) -> bool:
+    train = data["train"] if isinstance(data, Mapping) and "train" in data else data
+    return hasattr(train, "column_names")  # only data sets of Hugging Face have this attribute
 
 
 @step

@@ -7,11 +7,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from fedsim.core.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
+from fedsim.data.files import Leaf, NpzFile
 from fedsim.data.image_source import ImageSource
 from fedsim.data.summary import listed
 from fedsim.problems.held_out import client_shares
+from fedsim.problems.models import Architectures
 
 __all__: list[str] = []
 
@@ -39,7 +42,7 @@ class DataUse(NamedTuple):
 
     lines: tuple[str, ...] = ()
     is_notable: bool = False
-    """Whether it holds or leaves examples out, or has decided whether to scale images."""
+    """Whether it holds or leaves examples out, has decided whether to scale images, or has changed tensors."""
     entry: Mapping[str, Any] | None = None
     """The entry ``data_use`` of a manifest."""
     held_out: tuple[str, ...] = ()
@@ -66,8 +69,10 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     held_out = _held_out(problem)
     parts = [f"{each.size:,} {_PURPOSES[key]} (problem.{each.setting}={each.share})" for key, each in held_out.items()]
     remedy = _how_not_to_scale(problem.data, data.is_lazy)
+    surprises = [*_changed_axes(problem, data), *problem._fedsim_doubts]
     lines = [
         f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
+        *surprises,
         f"training examples held out: {', '.join(parts) or 'none'}",
         *_lines_about_tests(problem, data, held_out),
     ]
@@ -78,9 +83,34 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
         "held_out": {key: each.share for key, each in held_out.items()},
     }
     has_decided = is_default and (is_scaled or len(encoding.shape) == 3)  # the shape of images
-    is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes)
+    is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes or surprises)
     sentence = f"Some examples are held out from the clients' training data: {', '.join(parts)}."
     return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry, (sentence,) if held_out else ())
+
+
+def has_own_model(problem: Any) -> bool:
+    """Return whether a supervised problem has a model that is not one of fedsim."""
+    models = problem.model.models if isinstance(problem.model, Architectures) else [problem.model]
+    return not all(is_fedsim(type(each).__module__) for each in models)
+
+
+def conversions(problem: Any, data: Dataset) -> list[str]:
+    """Say how the user's arrays were changed because they were taken for images, and how to avoid that."""
+    lines = _changed_axes(problem, data)
+    if _has_users_arrays(problem) and has_own_model(problem) and data.moments and not data.is_lazy:
+        lines.append('inputs: standardised as images; scaling="none" leaves them unchanged')
+    return lines
+
+
+def _has_users_arrays(problem: Any) -> bool:
+    return isinstance(problem.data, (Dataset, NpzFile, Leaf)) or not is_fedsim(type(problem.data).__module__)
+
+
+def _changed_axes(problem: Any, data: Dataset) -> list[str]:
+    if data.as_given is None or not (_has_users_arrays(problem) and has_own_model(problem)):
+        return []
+    change = data.as_given.changed_axis(problem.encoding.shape)
+    return [f"inputs: {change}"] if change else []
 
 
 def _lines_about_tests(problem: Any, data: Dataset, held_out: Mapping[str, _HeldOut]) -> list[str]:

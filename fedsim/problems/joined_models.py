@@ -15,6 +15,7 @@ from fedsim.problems.architectures import Architecture
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.sharing import Sharing
+from fedsim.problems.torch_modules.calls import TrialError
 from fedsim.problems.torch_modules.modules import copy_module
 
 __all__: list[str] = []
@@ -39,7 +40,8 @@ def prepare_architectures(problem: Any, prepare: Callable[[Any], None]) -> None:
             prepare(own)
             _check_alike(first := first if number else own, own)
         except ConfigError as error:
-            raise ConfigError(f"model.models.{number}: {str(error).removeprefix('model: ')}") from error
+            kind = TrialError if isinstance(error, TrialError) else ConfigError
+            raise kind(f"model.models.{number}: {str(error).removeprefix('model: ')}") from error
         models.append({name: getattr(own, name) for name in OF_THE_MODEL})
         remarks += [f"architecture {number}: {each}" for each in own.remarks]
     vars(problem).update(vars(first) | _joined(models), model=problem.model, remarks=tuple(remarks))

@@ -19,6 +19,7 @@ from fedsim.data.encoding import EARLIER, IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
+from fedsim.data.given import FORMS
 from fedsim.data.hashing import content_sha256
 from fedsim.data.images import Embedded
 from fedsim.data.loading import as_source, load_and_hash
@@ -147,7 +148,7 @@ class LabelledProblem(Problem):
         if self._new_remarks:
             for name in ("remarks", "_data_remarks", "data_summary"):
                 changed[name] = tuple(each for each in getattr(self, name) if each not in self._new_remarks)
-        if self._encoding is not None and (later := self._encoding.inputs.keys() & {RANGES, READING, IN_ORDER}):
+        if self._encoding is not None and (later := self._encoding.inputs.keys() & {RANGES, READING, IN_ORDER, FORMS}):
             inputs = {key: each for key, each in self._encoding.inputs.items() if key not in later}
             changed["_encoding"] = replace(self._encoding, inputs=inputs)
         return changed

@@ -15,21 +15,26 @@ from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
+from fedsim.problems.data_use import has_own_model
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, try_evaluation
 from fedsim.problems.evaluating.evaluator import ForwardCost, forward_cost
+from fedsim.problems.form_choice import FormChoice
+from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.head import private_parameters
 from fedsim.problems.models import Model
+from fedsim.problems.module_warnings import warn_of_sigmoid, warn_of_training_step
 from fedsim.problems.scoring.label_fit import BALANCED
 from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
 from fedsim.problems.scoring.measures import Measure, has_ignored
 from fedsim.problems.scoring.output_kinds import is_loss_of_kind, output_kind
 from fedsim.problems.scoring.predictions import Predictions, predictions_for
 from fedsim.problems.sharing import Sharing
-from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.problems.torch_modules.calls import ModuleCall, TrialError
 from fedsim.problems.torch_modules.causality import check_targets_unseen, without_second_shift
 from fedsim.problems.torch_modules.frozen import train_below_adapters
 from fedsim.problems.torch_modules.module_checks import (
+    SideEffects,
     changed_tensors,
     check_module,
     check_output_is_used,
@@ -72,65 +77,98 @@ class PreparedModule(NamedTuple):
     cost: ForwardCost
 
 
+class TriedModule(NamedTuple):
+    """How a module is called, and what its first calls have shown."""
+
+    call: ModuleCall
+    batch: tuple[Any, Tensor]
+    loss: Measure
+    effects: SideEffects
+    check: Callable[[], object]
+    """Repeats these calls."""
+    has_outputs: bool = True
+    predictions: Predictions | None = None
+
+
+def try_module(
+    problem: Any, data: Dataset, forms: FormChoice, module: nn.Module, train_x: Any, test_x: Any
+) -> TriedModule:
+    """Find out how to call a module from examples to outputs, and try it with the problem's loss."""
+    warn_of_training_step(module)
+    kind, loss = output_kind(data.targets), problem._loss
+    # None trains the loss that the module returns, provided that there is one.
+    own_loss = None if problem._has_default_loss and kind.takes_model_loss else problem.loss == "model"
+    examples, targets = trial_batch(train_x, test_x, data.train_y, floating_dtype(module))
+    call = call_for(module, train_x, examples, targets, own_loss)
+    call = replace(call, aligns_masks=targets.ndim > 2 and not callable(problem.loss), output=problem._output)
+    if call.shift and not own_loss:
+        call = without_second_shift(module, call, *_labelled_trial(train_x, data))
+    has_outputs = _has_outputs(module, call, examples, targets)
+    # A user's loss function may take outputs of any shape.
+    is_free = callable(problem.loss) or not has_outputs
+    shape = None if is_free else kind.output_shape(targets, output_count(problem, data))
+    are_rows, is_sequence = has_outputs and not data.is_lazy, data.targets == "sequence"
+    check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes=is_sequence)
+    effects, predictions = check(), None
+    if is_sequence:
+        check_targets_unseen(module, call, *_labelled_trial(train_x, data), goes_on=problem._reading.goes_on)
+    if call.own_loss:
+        loss = MODEL_LOSS
+    elif callable(problem.loss):
+        with evaluation_mode(module):
+            outputs, aligned = call(module, examples, targets)[:2]
+            loss = forms.choose("loss", loss, outputs, aligned)
+            check_user_loss(loss, outputs, aligned)
+            predictions = predictions_for(loss, outputs, aligned, data.outputs, kind)
+        if data.classes:
+            problem._label_fit = problem._label_fit.with_loss(loss, data.classes, outputs.numel() // aligned.numel())
+    return TriedModule(call, (examples, targets), loss, effects, check, has_outputs, predictions)
+
+
 def prepare_module(
-    problem: Any, data: Dataset, randomness: Randomness, loss: Measure, own_loss: bool | None, below_adapters: bool
+    problem: Any, data: Dataset, randomness: Randomness, attempt: Callable[[nn.Module, Any, Any], TriedModule]
 ) -> PreparedModule:
     """Build and check the module of a supervised problem, and convert the inputs to its dtype.
 
     Args:
-        problem: has the settings; is not changed.
+        problem: has the settings.
         data: the examples, with the targets that the model learns.
         randomness: source of the run's random numbers.
-        loss: the loss of the settings.
-        own_loss: whether the loss that the module returns replaces it; None if it does, provided that there is one.
-        below_adapters: whether the weights below the adapters of a model of peft are trained.
+        attempt: tries the module, given the inputs for training and for testing.
 
     Raises:
         ConfigError: if the module cannot be built, or does not fit the data or the settings.
     """
-    kind = output_kind(data.targets)
     with torch_seeded(randomness("model").torch_seed()):
         module = without_hub_kernels(build_module(problem, data))
-        if below_adapters:
+        if problem._trains_below_adapters:
             train_below_adapters(module)
         dtype, weights = floating_dtype(module), trained_values(module)
         train_x, test_x = inputs_for(module, data)
-        examples, targets = trial_batch(train_x, test_x, data.train_y, dtype)
-        call = call_for(module, train_x, examples, targets, own_loss)
-        call = replace(call, aligns_masks=targets.ndim > 2 and not callable(problem.loss), output=problem._output)
-        if call.shift and not own_loss:
-            call = without_second_shift(module, call, *_labelled_trial(train_x, data))
-        has_outputs = _has_outputs(module, call, examples, targets)
-        # A user's loss function may take outputs of any shape.
-        is_free = callable(problem.loss) or not has_outputs
-        shape = None if is_free else kind.output_shape(targets, output_count(problem, data))
-        are_rows, is_sequence = has_outputs and not data.is_lazy, data.targets == "sequence"
-        check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes=is_sequence)
-        effects, predictions = check(), None
-        if is_sequence:
-            check_targets_unseen(module, call, *_labelled_trial(train_x, data), goes_on=problem._reading.goes_on)
-        if callable(problem.loss):
-            with evaluation_mode(module):
-                outputs, aligned = call(module, examples, targets)[:2]
-                check_user_loss(loss, outputs, aligned)
-                predictions = predictions_for(loss, outputs, aligned, data.outputs, kind)
+        try:
+            tried = attempt(module, train_x, test_x)
+        except TrialError:
+            _RETURNED_MODULES.discard(module)  # it is not trained, and may be tried with other inputs
+            raise
+    call, (examples, targets) = tried.call, tried.batch
     limit, returns_outputs = try_evaluation(module, call, examples, targets)
     if returns_outputs and call.output is not None:
         check_output_is_used(module, call, examples, targets)
         returns_outputs = False
     cost = forward_cost(module, call, examples, targets)
-    is_initialised = _keeps_first_change(module, weights, check)
+    is_initialised = _keeps_first_change(module, weights, tried.check)
     del weights
     if problem.compile and data.is_lazy:
         raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
     if problem.precision == "bfloat16" and dtype is not torch.float32:
         name = str(dtype).removeprefix("torch.")
         raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
-    loss = MODEL_LOSS if call.own_loss else loss
-    flat = FlatModule(module, problem.precision, problem.compile, loss, effects.changed_buffers, call)
+    if has_own_model(problem) and tried.loss.is_named:
+        warn_of_sigmoid(module, Batch(examples, targets, call, tried.loss, dtype), tried.loss.name)
+    flat = FlatModule(module, problem.precision, problem.compile, tried.loss, tried.effects.changed_buffers, call)
     return PreparedModule(
-        flat, train_x, test_x, flat.batch(examples, targets), effects.draws, has_outputs, returns_outputs,
-        is_initialised, predictions, limit, cost,
+        flat, train_x, test_x, flat.batch(examples, targets), tried.effects.draws, tried.has_outputs, returns_outputs,
+        is_initialised, tried.predictions, limit, cost,
     )  # fmt: skip
 
 

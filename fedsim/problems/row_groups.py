@@ -58,7 +58,7 @@ def constant_answer(evaluator: Evaluator, trained: Tensor, tested: Tensor, class
     """
     results = {}
     for name, metric in evaluator.given_measures.items():
-        if name != "loss" and metric.is_named:
+        if name != "loss" and metric.is_named and not evaluator.label_fit.of_loss:
             if classes is not None:
                 answer = (torch.bincount(trained, minlength=classes).double() + 1e-6).log()
             elif metric.function is mean_absolute_error:

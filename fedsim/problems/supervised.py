@@ -37,25 +37,29 @@ from fedsim.core.device_copies import mirrored, with_mirror
 from fedsim.core.directions import assume_direction, check_better, direction_of_target
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw, Randomness, needs_seeding
+from fedsim.core.special_cases import BROADCAST, IGNORED_CLASS, UNPADDED
 from fedsim.data.augmentation import augmented
 from fedsim.data.batches import copied, moved
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
 from fedsim.data.files import TableFile
+from fedsim.data.given import FORMS
 from fedsim.data.labels import IGNORED
+from fedsim.data.loading import unscaled_data
 from fedsim.data.partitions import DisjointSpread, Partition, Spread
 from fedsim.problems import held_out
 from fedsim.problems.architectures import Architecture, each_model, mean_over_clients, with_architecture
 from fedsim.problems.base import Details, JointLoss, ModelMetric, Poison, Problem, details_of
 from fedsim.problems.class_weights import cancelling_weights
 from fedsim.problems.client_split import ClientSplit
-from fedsim.problems.data_use import DataUse, data_use
-from fedsim.problems.evaluating.evaluation_batches import BatchLimit
+from fedsim.problems.data_use import DataUse, conversions, data_use, has_own_model
+from fedsim.problems.evaluating.evaluation_batches import READ_AT_ONCE, BatchLimit, pads_without_mask
 from fedsim.problems.evaluating.evaluator import Assistance, ForwardCost
 from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, SomeRows, example_set
 from fedsim.problems.evaluating.measured_statistics import sampled_batches, with_measured_statistics
 from fedsim.problems.evaluating.measuring import Evaluator, load_model
+from fedsim.problems.form_choice import FormChoice, given_form
 from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
 from fedsim.problems.gradients.backbone import frozen_weights
 from fedsim.problems.gradients.batch import Batch, Objective
@@ -78,12 +82,12 @@ from fedsim.problems.module_preparation import (
     output_count,
     prepare_module,
     setting_against_layers,
+    try_module,
 )
 from fedsim.problems.narrowing import Narrowing
 from fedsim.problems.relabelling import Relabelling, relabelling_of
 from fedsim.problems.scoring.entities import ENTITY_F1, entity_measure
 from fedsim.problems.scoring.label_fit import LabelFit, balanced_loss
-from fedsim.problems.scoring.losses import MODEL_LOSS
 from fedsim.problems.scoring.measures import (
     HALF_PRECISION,
     Measure,
@@ -97,7 +101,7 @@ from fedsim.problems.scoring.survival import INSTEAD_OF_COX, check_intervals, ha
 from fedsim.problems.server_rows import checked_source
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.thread_use import ThreadUse, with_autograd
-from fedsim.problems.torch_modules.calls import ModuleCall, check_output
+from fedsim.problems.torch_modules.calls import OR_STEP, ModuleCall, TrialError, check_output
 from fedsim.problems.torch_modules.frozen import saved_state
 from fedsim.problems.torch_modules.module_checks import (
     check_compiler,
@@ -163,8 +167,9 @@ class Supervised(LabelledProblem):
         partition: how to distribute the training examples. Default: :class:`~fedsim.data.partitions.Dirichlet` for
             classes, else :class:`~fedsim.data.partitions.Iid`.
         targets: kind of the labels: ``classes``, a ``sequence`` of classes, ``multilabel`` (yes or no for each of
-            several labels), ``numbers`` or ``survival``. Default: ``classes`` in classification, ``numbers`` in
-            regression, ``sequence`` for a table with answers, chats or tags, ``survival`` for data with durations.
+            several labels), ``numbers`` or ``survival``. Default: that of a ``Dataset``; else ``classes`` in
+            classification, ``numbers`` in regression, ``sequence`` for a table with answers, chats or tags,
+            ``survival`` for data with durations.
         loss: ``cross_entropy``, ``binary`` (one output for two classes, or one for each label), ``squared`` or
             ``huber`` (of numbers), ``cox`` or ``discrete_hazard`` (of survival), ``weighted_cross_entropy`` (see
             ``class_weights``), ``model`` (the ``.loss`` that the module returns), or a function of outputs and targets
@@ -172,9 +177,10 @@ class Supervised(LabelledProblem):
             returns a loss, else the first of these names that suits the targets.
         metrics: metrics in addition to the loss: ``accuracy``, ``macro_f1``, ``auc``, ``balanced_accuracy``,
             ``sensitivity`` or ``recall``, ``specificity``, ``precision``, ``average_precision``, ``brier_score``,
-            ``perplexity``, ``entity_f1``, ``mean_absolute_error``, ``r2``, ``c_index``, functions of all outputs and
-            targets, a list of names and functions, or a mapping from columns to names and functions. A function may
-            return a mapping, whose entries become columns. The run key ``target`` refers to the first column.
+            ``dice``, ``iou``, ``perplexity``, ``entity_f1``, ``mean_absolute_error``, ``mse``, ``rmse``, ``r2``,
+            ``c_index``, functions of all outputs and targets, a list of names and functions, or a mapping from columns
+            to names and functions. A function may return a mapping, whose entries become columns. The run key
+            ``target`` refers to the first column.
             Default: ``accuracy`` of classes, ``macro_f1`` of labels, ``mean_absolute_error`` of numbers, ``c_index``
             of survival.
         class_weights: weights of the classes, against class imbalance; None for equal weights. ``cross_entropy`` takes
@@ -203,9 +209,9 @@ class Supervised(LabelledProblem):
         monitor: what ``target``, ``patience``, the best model and searches follow: ``shared``, the first metric of the
             global model on the validation set, or ``personal``, its mean over the clients, each with its own model on
             its validation examples (``client_validation``).
-        positive: label of the class to which ``sensitivity``, ``recall``, ``specificity``, ``precision`` and
-            ``average_precision`` refer. Default: of two classes the larger number, the one that says yes, or else the
-            rarer one; of more, the mean over all.
+        positive: label of the class to which ``sensitivity``, ``recall``, ``specificity``, ``precision``,
+            ``average_precision``, ``dice`` and ``iou`` refer. Default: of two classes the larger number, the one that
+            says yes, or else the rarer one; of more, the mean over all.
         scale_targets: whether the model learns standardised numbers. Metrics and predictions keep the unit of the
             data; the loss is that of the standardised numbers.
         micro_batch: gradient accumulation: at most this many examples of a batch are computed at once, which saves
@@ -289,6 +295,15 @@ class Supervised(LabelledProblem):
     _fedsim_evaluates_train = False
     _fedsim_before_attack: tuple[Tensor, Tensor] | None = None
     """With ``evaluate_train``, ``train_x`` and ``train_y`` as they were before an attack has replaced them."""
+    _fedsim_unconverted: tuple[Dataset, Any] | None = None
+    """Until the module has taken them: data that were converted as images, and the argument ``data`` itself."""
+    _fedsim_doubts: Sequence[str] = ()
+    _fedsim_was_broadcast = False
+    """These two are results of :class:`FormChoice`."""
+    _fedsim_trains_singly = False
+    """Whether all local rules of the run have ``batch_size=1``."""
+    _fedsim_evaluates_singly = False
+    """Whether evaluations then take one example at a time, because they would pad what training does not."""
 
     server_examples: Any = None
     output: Any = None
@@ -340,6 +355,8 @@ class Supervised(LabelledProblem):
         self.targets = check_choice("targets", targets, self.allowed_targets)
         super().__init__(data, partition, self.targets)
         self.model: Any = _as_model(model)
+        if self.data is not data and isinstance(self.data, Dataset) and self.data.moments and has_own_model(self):
+            self._fedsim_unconverted = self.data, data
         if server_examples is not None:
             self.server_examples = self._server_source = checked_source(server_examples)
         if output is not None:
@@ -404,6 +421,7 @@ class Supervised(LabelledProblem):
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
         added = dict.fromkeys(("_assistance", "_cost", "_module_gradients", "_label_fit", "_fedsim_entries"))
+        added |= dict.fromkeys(("_fedsim_unconverted", "_fedsim_doubts"))
         if (gradients := vars(self).get("_module_gradients")) is None:
             return added
         is_manual = gradients.manual is not None and gradients.trace is None and not gradients.normalises
@@ -422,12 +440,33 @@ class Supervised(LabelledProblem):
     # ---- preparation -----------------------------------------------------------------------------
 
     @override
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        converted, given = self._fedsim_unconverted or (None, None)
+        try:
+            super().prepare(clients, randomness)
+        except TrialError as error:
+            if converted is None or converted is not self.data:
+                raise
+            self.data = unscaled_data(given, self.targets, "the model or the loss fails for them")
+            try:
+                super().prepare(clients, randomness)
+            except TrialError:
+                self.data = converted
+                raise error from error.__cause__
+        vars(self).pop("_fedsim_unconverted", None)  # workers need no second copy of the examples
+
+    @override
     def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
         self._architectures = self._architecture_of = None
-        if isinstance(self.model, Architectures):
-            prepare_architectures(self, lambda own: _prepare_architecture(own, data, randomness))
-        else:
-            self._prepare_one_model(data, randomness)
+        try:
+            if isinstance(self.model, Architectures):
+                prepare_architectures(self, lambda own: _prepare_architecture(own, data, randomness))
+            else:
+                self._prepare_one_model(data, randomness)
+        except TrialError as error:
+            if not (has_own_model(self) or callable(self.loss)):
+                raise
+            raise TrialError("; ".join([str(error), *conversions(self, data), OR_STEP])) from error.__cause__
 
     def _prepare_one_model(self, data: Dataset, randomness: Randomness) -> None:
         self._augment, self._relabelling = data.augment, None
@@ -449,10 +488,10 @@ class Supervised(LabelledProblem):
             self._loss = balanced_loss(self.loss, self.label_smoothing, fit.weights)
         if fit.intervals:
             self._loss = hazard_loss(fit.intervals)
-        takes_any = self._has_default_loss and output_kind(self.targets).takes_model_loss
-        own_loss = None if takes_any else self.loss == "model"
-        prepared = prepare_module(self, data, randomness, self._loss, own_loss, self._trains_below_adapters)
+        forms = FormChoice(given_form(data, bool(fit.moments)), self._server_encoding)
+        prepared = prepare_module(self, data, randomness, partial(try_module, self, data, forms))
         self._take_module(prepared, data)
+        self._fedsim_evaluates_singly = self._fedsim_trains_singly and _would_pad(self)
         self._prepare_examples(data, randomness)
         if isinstance(self.model, nn.Module):
             _check_copy(self, in_main_memory(self.model))
@@ -461,9 +500,11 @@ class Supervised(LabelledProblem):
             self.remarks = (*self.remarks, *use_channels_last(self._module_gradients, prepared.trial))
         evaluator = evaluator_of(self)
         outputs = output_count(self, data)
-        interface = interface_of(self, as_read, outputs, evaluator.at_once, held_out.is_personal(self))
+        at_once = min(evaluator.at_once, evaluator.limit.examples)
+        interface = interface_of(self, as_read, outputs, at_once, held_out.is_personal(self))
         self._interface = replace(interface, absent_clients=self._absent_clients)
-        _take_entries(self, evaluator.try_metrics(self._metrics))
+        _take_entries(self, evaluator.try_metrics(self._metrics, forms.choose))
+        _take_forms(self, forms)
         self._find_backbone()
         has_labels = data.classes is not None and data.has_targets
         if warning := has_labels and cancelling_weights(self, self._loss.function):
@@ -479,8 +520,9 @@ class Supervised(LabelledProblem):
         flat, self.train_x, self.test_x = prepared.flat, prepared.train_x, prepared.test_x
         if data.train_x.dtype is torch.uint8 and self.train_x.is_floating_point():  # bytes were standardised
             self.pooled_statistics += ("scaling",)
+        self._loss = flat.loss
         if flat.call.own_loss:
-            self.loss, self._loss = "model", MODEL_LOSS
+            self.loss = "model"
         if not prepared.has_outputs:
             if self._metrics and not self._has_default_metrics:
                 name = type(flat.module).__name__
@@ -1037,7 +1079,7 @@ def _default_targets(data: Any, allowed: tuple[str, ...]) -> str:
     """Return the kind of targets that the data state, or else the first of those that a problem allows."""
     if isinstance(data, TableFile) and data.default_targets in allowed:
         return data.default_targets
-    if isinstance(data, Dataset) and data.targets == "survival":
+    if isinstance(data, Dataset) and data.targets in allowed:
         return data.targets
     return allowed[0]
 
@@ -1145,6 +1187,36 @@ def _take_entries(problem: Supervised, entries: Mapping[str, list[str]]) -> None
             problem.target_metric = problem._derived_target
 
 
+def _take_forms(problem: Supervised, forms: FormChoice) -> None:
+    """Record the forms of the user's functions: in the encoding for nodes, and in the remarks for ``run.log``."""
+    problem._fedsim_doubts, problem._fedsim_was_broadcast = tuple(forms.doubts), forms.has_corrected
+    problem.remarks = (*problem.remarks, *forms.remarks)
+    problem._new_remarks += tuple(forms.remarks)
+    if forms.chosen and problem._encoding is not None:
+        problem._encoding = replace(problem._encoding, inputs={**problem._encoding.inputs, FORMS: forms.chosen})
+
+
+def _would_pad(problem: Supervised) -> bool:
+    """Return whether evaluations would pad examples without a mask. Of the training set, only a sample is read."""
+    if not isinstance(problem.test_x, Examples):
+        return False
+    parts = (problem.train_x, READ_AT_ONCE), (problem.test_x, len(problem.test_x))
+    return any(pads_without_mask(examples, problem.call, count) for examples, count in parts)
+
+
+def corrected_measures(problem: object) -> list[str]:
+    """Return the special cases of a prepared problem's loss and metrics, which releases before 0.10.0 got wrong."""
+    if not isinstance(problem, Supervised):
+        return []
+    metrics = problem._metrics.values()
+    cases = {
+        BROADCAST: problem._fedsim_was_broadcast,
+        IGNORED_CLASS: problem._label_fit.of_loss and any(each.is_named for each in metrics),
+        UNPADDED: problem._fedsim_evaluates_singly,
+    }
+    return [case for case, applies in cases.items() if applies]
+
+
 def evaluator_of(problem: Supervised) -> Evaluator:
     """Return the evaluator of a prepared problem, for its present attributes and :meth:`~Supervised.measures`."""
     return Evaluator(
@@ -1157,7 +1229,7 @@ def evaluator_of(problem: Supervised) -> Evaluator:
         problem._label_fit,
         problem.to_predictions,
         min(EVALUATED_AT_ONCE, problem._limit.examples),
-        problem._limit,
+        problem._limit._replace(examples=1) if problem._fedsim_evaluates_singly else problem._limit,
         problem._cost,
         problem._assistance,
         partial(_train_set, problem) if problem._fedsim_evaluates_train else None,
@@ -1192,6 +1264,11 @@ def use_encoding_of_server(problem: Supervised, encoding: Encoding) -> None:
 def choose_trained_weights(problem: Supervised, wanted: bool) -> None:
     """Say whether the next preparation of a model of peft trains the weights below its adapters."""
     problem._trains_below_adapters = wanted
+
+
+def train_singly(problem: Supervised, wanted: bool) -> None:
+    """Say whether the next run of a problem trains on batches of one example."""
+    problem._fedsim_trains_singly = wanted
 
 
 def train_norms_by_autograd(problem: object, wanted: bool) -> None:

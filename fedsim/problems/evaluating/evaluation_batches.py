@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.randomness import seeded
-from fedsim.data.batches import tensors_in
+from fedsim.data.batches import Inputs, tensors_in
 from fedsim.data.examples import Examples
 from fedsim.problems.pretrained.huggingface_inputs import Tokenize
 from fedsim.problems.torch_modules.calls import ModuleCall
@@ -64,6 +64,21 @@ def try_evaluation(module: nn.Module, call: ModuleCall, inputs: Any, targets: Te
     factor = BATCH_BYTES / max(*sizes, COPIES_OF_OUTPUTS * _largest(forward.outputs))
     limit = BatchLimit(max(1, int(factor * len(targets))), int(factor * _numbers(inputs)))
     return limit, forward.outputs is forward.returned
+
+
+def pads_without_mask(examples: Examples, call: ModuleCall, count: int) -> bool:
+    """Return whether ``count`` of the examples would be padded in one batch, with no mask for the module to tell."""
+    if examples.collate is not None:
+        return False
+    shapes = set()
+    for row in torch.split(examples.some_rows(count), 1):
+        inputs = examples.read(row)[0]
+        if isinstance(inputs, Inputs) and "attention_mask" in inputs.kwargs.keys() - call.unused:
+            return False
+        shapes.add(tuple(each.shape for each in tensors_in(inputs)))
+        if len(shapes) > 1:
+            return True
+    return False
 
 
 def batch_rows(examples: Examples, limit: BatchLimit, may_sort: bool) -> list[Tensor]:

@@ -34,7 +34,7 @@ from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients, input_gradient
 from fedsim.problems.gradients.layers import begins_with_weights, with_running_statistics
 from fedsim.problems.scoring.label_fit import LabelFit, evaluated_metric
-from fedsim.problems.scoring.measures import Measure, Measured, finished, measure_batches, tried_columns
+from fedsim.problems.scoring.measures import Measure, Measured, finished, joined, measure_batches, tried_columns
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
@@ -46,6 +46,9 @@ _Result = TypeVar("_Result")
 
 Forwards = Callable[[Iterable[Pair]], Iterable[Forward]]
 """Computes the forward pass of each batch of an evaluation."""
+
+ChooseForm = Callable[[str, Measure, Tensor, Tensor, bool], Measure]
+"""See :meth:`fedsim.problems.form_choice.FormChoice.choose`."""
 
 
 def load_model(flat: FlatModule, sharing: Sharing | None, x: Tensor) -> nn.Module:
@@ -266,7 +269,7 @@ class Evaluator:
         """Return the loss of the model ``x`` for each example, or for some rows. It must be ``by_example``."""
         loss, call = self.gradients.flat.loss, self.gradients.flat.call
         at_once = 1 if call.own_loss else self.at_once  # the module's loss is a mean over its batch
-        batching = Batching(at_once, self.limit._replace(examples=at_once), may_sort=False)
+        batching = Batching(at_once, self.limit, may_sort=False).at_most(at_once)
 
         def losses(batching: Batching) -> list[Tensor]:
             batches = examples.batches(batching) if rows is None else examples.batches_of(rows, batching)
@@ -278,8 +281,12 @@ class Evaluator:
         with self._loaded(x):
             return torch.cat(within_memory(losses, batching)).to(x.device)
 
-    def try_metrics(self, metrics: Mapping[str, Measure]) -> dict[str, list[str]]:
+    def try_metrics(self, metrics: dict[str, Measure], choose: ChooseForm) -> dict[str, list[str]]:
         """Compute the user's among some metrics for test examples from all parts of the set.
+
+        Args:
+            metrics: the metrics by their names. The user's are replaced by the results of ``choose``.
+            choose: returns a metric in the form in which it takes its tensors.
 
         Returns:
             The columns of each metric that returns a mapping.
@@ -288,17 +295,25 @@ class Evaluator:
             ConfigError: if one of them fails, or its result cannot be recorded.
         """
         flat = self.gradients.flat
-        metrics = {name: each for name, each in metrics.items() if not each.is_named}
-        if not metrics:
+        own = {name: each for name, each in metrics.items() if not each.is_named}
+        if not own:
             return {}
         rows = torch.linspace(0, len(self.test) - 1, min(len(self.test), self.at_once)).long()
-        columns = {name: [name] for name in (*self.given_measures, *metrics)}
+        columns, aligned = {name: [name] for name in (*self.given_measures, *own)}, []
+
+        def forward(inputs: Any, targets: Tensor) -> Forward:
+            result = flat.call(flat.module, inputs, targets)
+            aligned.append(flat.call.aligns(flat.call.outputs_in(result.returned), targets))
+            return result
+
         try:
             with evaluation_mode(flat.module):
-                forwards = starmap(partial(flat.call, flat.module), self.test.subset(rows).batches(self.batching))
-                for name, (pieces,) in measure_batches(metrics, forwards, [len(rows)]).pieces.items():
-                    taken = {column for other, own in columns.items() if other != name for column in (other, *own)}
+                forwards = starmap(forward, self.test.subset(rows).batches(self.batching))
+                for name, (pieces,) in measure_batches(own, forwards, [len(rows)]).pieces.items():
+                    outputs, targets = joined(pieces)
+                    metrics[name] = choose(name, own[name], outputs, targets, any(aligned))
+                    taken = {column for other, its in columns.items() if other != name for column in (other, *its)}
                     columns[name] = tried_columns(name, metrics[name], pieces, taken)
         except SimulationError as error:
             raise ConfigError(str(error)) from error
-        return {name: own for name, own in columns.items() if own != [name]}
+        return {name: its for name, its in columns.items() if its != [name]}

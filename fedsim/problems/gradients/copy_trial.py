@@ -55,7 +55,7 @@ def trial(module: nn.Module, batch: Batch, through: Through | None = None) -> Tr
         batch: a few examples.
         through: how the module is called; None calls it directly.
     """
-    with _restoring(module, batch), seeded(0, batch.targets.device), torch.enable_grad():
+    with restoring(module, batch._loss.function), seeded(0, batch.targets.device), torch.enable_grad():
         generator = torch.Generator().manual_seed(0)
         trained: dict[str, Tensor] = {
             name: each for name, each in train_mode(module).named_parameters() if each.requires_grad
@@ -104,7 +104,7 @@ def copy_fault(module: nn.Module, batch: Batch, through: Through | None = None) 
     The arguments are those of :func:`trial`. With ``through``, its result counts as the copy.
     """
     other, expected = module if through else copy_module(module, share_frozen=True), trial(module, batch)
-    with _restoring(module, batch):  # the copy may call parts of the original
+    with restoring(module, batch._loss.function):  # the copy may call parts of the original
         found = difference(expected, trial(other, batch, through))
     if not found or difference(expected, trial(module, batch)):  # then the code has random numbers of its own
         return ""
@@ -116,9 +116,9 @@ REMEDY = "its methods and the loss must not name it by an outer variable, and __
 
 
 @contextmanager
-def _restoring(module: nn.Module, batch: Batch) -> Iterator[None]:
-    """A context that restores a module's tensors, and all variables that its code, its hooks and the loss can reach."""
-    found = reachable([module, batch._loss.function, parameter_hooks(module), global_hooks()], _variables)
+def restoring(module: nn.Module, *functions: Any) -> Iterator[None]:
+    """A context that restores a module's tensors, and all variables that it, its hooks and some functions can reach."""
+    found = reachable([module, *functions, parameter_hooks(module), global_hooks()], _variables)
     own = _own_arrays(module)
     with ExitStack() as undo:
         for key, (value, parts) in found.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
+from numbers import Integral
 from typing import Any
 
 import numpy as np
@@ -51,6 +52,8 @@ class LabelFit:
         has_public_intervals: whether the user has given these ends.
         tags: the names of the tags, if they mark entities.
         adds_entity_f1: whether this metric is computed beside the default one.
+        of_loss: for each class, the output that the user's loss trains for it, or -100 if the loss ignores it. Empty if
+            that is the class itself.
     """
 
     positive: int | None = None
@@ -60,6 +63,7 @@ class LabelFit:
     has_public_intervals: bool = False
     tags: tuple[str, ...] = ()
     adds_entity_f1: bool = False
+    of_loss: tuple[int, ...] = ()
 
     @classmethod
     def of_classes(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
@@ -122,6 +126,21 @@ class LabelFit:
         train, test = (_standardised(each, self.moments) for each in (data.train_y, data.test_y))
         return replace(data, train_y=train, test_y=test)
 
+    def with_loss(self, loss: Measure, classes: int, outputs: int) -> LabelFit:
+        """Return a copy with ``of_loss``, given the numbers of classes, and of the outputs for one label."""
+        labels = loss.form.values if loss.form and loss.form.values else range(classes)
+        ignored = getattr(loss.function, "ignore_index", None)
+        if not isinstance(ignored, Integral):
+            ignored = None
+        trained = range(classes) if outputs in (1, classes) else labels
+        of_loss = tuple(IGNORED if label == ignored else each for label, each in zip(labels, trained, strict=False))
+        return self if of_loss == tuple(range(len(of_loss))) else replace(self, of_loss=of_loss)
+
+    def relabelled(self, targets: Tensor) -> Tensor:
+        """Return the entry of ``of_loss`` for each target that has a label."""
+        table = moved(torch.tensor(self.of_loss), targets.device)
+        return table[targets.clamp_min(0)].where(targets != IGNORED, IGNORED)
+
     def metric(self, measure: Measure) -> Measure:
         """Return a metric for the positive class, or in the unit of the data."""
         if measure.function is entity_f1:
@@ -132,13 +151,17 @@ class LabelFit:
             function = partial(measure.function, positive=self.positive)
         else:
             return measure
-        return Measure(measure.name, function, measure.target_kinds, measure.by_example)
+        return measure.changed(function=function, summary=None, finish=None)
 
 
 def evaluated_metric(metric: Measure, fit: LabelFit, predictions: Predictions, has_user_loss: bool) -> Measure:
     """Return a metric of a problem as evaluations compute it. With a user's loss, the outputs may be no logits."""
     fitted = with_kind(fit.metric(metric), getattr(predictions, "kind", None))  # a user may set a plain function
-    return fitted.of_logits(predictions) if has_user_loss and metric.is_named else fitted
+    if not (has_user_loss and metric.is_named):
+        return fitted
+    if fit.of_loss:
+        fitted = fitted.with_gaps(fit.relabelled)
+    return fitted.of_logits(predictions)
 
 
 def _balanced(counts: NDArray[np.int64], of_server: Encoding | None) -> tuple[float, ...]:

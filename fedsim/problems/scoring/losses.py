@@ -22,6 +22,7 @@ from fedsim.problems.scoring.measures import (
     measure_by_name,
     measure_name,
 )
+from fedsim.problems.torch_modules.calls import TrialError
 from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 
 
@@ -123,7 +124,8 @@ def loss_of(
         raise ConfigError(f"loss={loss.__name__}: must be a function or an object, {loss.__name__}()")
     if isinstance(loss, nn.Module) and list(loss.parameters()):
         raise ConfigError(
-            f"loss={measure_name(loss)}: has parameters, which clients do not train; move them to the model"
+            f"loss={measure_name(loss)}: has parameters, which clients do not train; move them to the model, and "
+            "use them in the step of a fedsim.StepProblem (problem=step)"
         )
     measure = Measure(measure_name(loss), loss) if callable(loss) else measure_by_name("loss", loss, known)
     if measure is LOSSES["weighted_cross_entropy"]:
@@ -155,7 +157,7 @@ def check_user_loss(loss: Measure, outputs: Tensor, targets: Tensor) -> None:
             loss.copies_outputs = given._version > 0 or not same_values(given.detach(), outputs.detach())
             if not isinstance(value, Tensor) or value.shape not in ((), (len(targets),)):
                 result = list(value.shape) if isinstance(value, Tensor) else type(value).__name__
-                raise ConfigError(
+                raise TrialError(
                     f"problem.loss={loss.name}: must return a tensor with one number, or with one for each example, "
                     f"{[len(targets)]}, got {result}"
                 )
@@ -165,5 +167,5 @@ def check_user_loss(loss: Measure, outputs: Tensor, targets: Tensor) -> None:
     except Exception as error:  # user code may raise anything
         reject_named_gpu(lambda: loss(outputs.detach(), targets), f"problem.loss={loss.name}: it", "outputs")
         shapes = f"outputs {list(outputs.shape)} and targets {list(targets.shape)}"
-        raise ConfigError(f"problem.loss={loss.name}: fails for {shapes}: {error_text(error)}") from error
+        raise TrialError(f"problem.loss={loss.name}: fails for {shapes}: {error_text(error)}") from error
     loss.by_example = value.ndim == 1

@@ -18,6 +18,7 @@ import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import starmap
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
@@ -32,6 +33,7 @@ from fedsim.core.device_copies import mirrored, readable
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.data.labels import IGNORED
+from fedsim.problems.scoring.given_form import GivenForm
 from fedsim.problems.scoring.metric_values import has_length, number_of, values_by_column
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.torch_modules.calls import PLAIN, Forward, ModuleCall
@@ -59,11 +61,14 @@ class Measure:
             evaluation need not keep all outputs; None keeps them.
         finish: computes the result from the concatenated summaries.
         copies_targets, copies_outputs: whether the function gets a copy, which it may change in place.
+        form: the form in which the function gets its tensors; None for that of this module.
+        labels_first: whether the function takes the labels before the outputs.
     """
 
     summary: MeasureFunction | None = None
     finish: MeasureFunction | None = None
-    copies_targets = copies_outputs = False
+    copies_targets = copies_outputs = labels_first = False
+    form: GivenForm | None = None
     _moved: tuple[torch.device, nn.Module] | None = None
 
     def __init__(
@@ -75,9 +80,7 @@ class Measure:
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Any:
         """Call the function for outputs and targets of ``n`` examples."""
-        # Many models return [n, 1] where the function needs [n].
-        has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
-        outputs = outputs.squeeze(1) if has_one_output else outputs
+        outputs, targets = self.arguments(outputs, targets)
         if outputs.device.type == "cpu":
             return self._value(outputs, targets)
         try:
@@ -88,11 +91,38 @@ class Measure:
             value = self._value(outputs.cpu(), targets.cpu())
             return value.to(outputs.device) if isinstance(value, Tensor) else value
 
+    def arguments(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the outputs and the labels as the function gets them."""
+        if self.form is not None:
+            return self.form.tensors(outputs, targets)
+        # Many models return [n, 1] where the function needs [n].
+        has_one_output = targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] == 1
+        return outputs.squeeze(1) if has_one_output else outputs, targets
+
     def _value(self, outputs: Tensor, targets: Tensor) -> Any:
         function = self._function_on(outputs.device)
-        return function(
-            outputs.clone() if self.copies_outputs else outputs, targets.clone() if self.copies_targets else targets
-        )
+        if self.copies_outputs:
+            outputs = outputs.clone()
+        if self.copies_targets:
+            targets = targets.clone()
+        value = function(targets, outputs) if self.labels_first else function(outputs, targets)
+        if self.form is not None and isinstance(value, Tensor) and value.shape[1:] == (1,):
+            return value.squeeze(1)  # a column of labels gives a column of losses
+        return value
+
+    def changed(self, **attributes: Any) -> Measure:
+        """Return a copy with other values of some attributes."""
+        other = copy.copy(self)
+        vars(other).update(attributes)
+        return other
+
+    def in_form(self, form: GivenForm | None) -> Measure:
+        """Return the loss or metric with this ``form``."""
+        return self if form == self.form else self.changed(form=form)
+
+    def _hashed(self) -> dict[str, Any]:
+        """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
+        return {"form": None}
 
     def _function_on(self, device: torch.device) -> MeasureFunction:
         """The function; a copy on the device if it is a module with tensors elsewhere, such as weights of classes."""
@@ -137,6 +167,22 @@ class Measure:
         summary = None if self.summary is None else partial(_of_logits, self.summary, predictions)
         return Measure(self.name, function, self.target_kinds, self.by_example, summary, self.finish)
 
+    def with_gaps(self, relabel: Callable[[Tensor], Tensor]) -> Measure:
+        """Return this metric of classes for other targets, in which ``relabel`` marks the ignored ones by -100."""
+        if self.by_example:  # the weight of an example is the number of its labels that remain
+            summary = partial(_relabelled, partial(_with_counts, self.function), relabel)
+            return self.changed(by_example=False, summary=summary, finish=_weighted_mean)
+        if self.summary is not None:
+            return self.changed(summary=partial(_relabelled, self.summary, relabel))
+        return self.changed(function=partial(_relabelled, self.function, relabel))
+
+    def pieces(self, outputs: Any, targets: Tensor, lengths: list[int]) -> list[Any]:
+        """Divide a batch among groups, and return the outputs and targets of each, or their summary, in main memory."""
+        pairs: Iterable[Any] = zip(torch.split(outputs, lengths), torch.split(targets, lengths), strict=True)
+        if self.summary is not None:
+            pairs = starmap(Measure(self.name, self.summary).precisely, pairs)
+        return [tuple(each.cpu() for each in pair) for pair in pairs]
+
     def check(self, key: str, target_kind: str) -> None:
         """Check that the loss or metric can be computed for a kind of targets.
 
@@ -154,6 +200,20 @@ class Measure:
 
 def _of_logits(metric: MeasureFunction, predictions: Predictions, outputs: Tensor, targets: Tensor) -> Any:
     return metric(predictions.logits(outputs, targets), targets)
+
+
+def _relabelled(metric: MeasureFunction, relabel: Callable[[Tensor], Tensor], logits: Tensor, targets: Tensor) -> Any:
+    if targets.ndim == 1:  # only positions can be ignored
+        logits, targets = logits[:, None], targets[:, None]
+    return metric(logits, relabel(targets))
+
+
+def _with_counts(metric: MeasureFunction, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    return metric(outputs, targets).double(), label_counts(targets)
+
+
+def _weighted_mean(values: Tensor, counts: Tensor) -> float:
+    return float(_group_means(values.numpy(), counts.numpy(), np.zeros(len(values), dtype=np.int64))[0])
 
 
 def example_means(values: Tensor) -> Tensor:
@@ -232,7 +292,6 @@ def measure_batches(measures: Mapping[str, Measure], forwards: Iterable[Forward]
     """The first half of :func:`measure_groups`, given the forward pass of each batch."""
     values: dict[str, list[Tensor]] = {name: [] for name, each in measures.items() if each.by_example}
     pieces: dict[str, list[list[Any]]] = {name: [[] for _ in sizes] for name in measures if name not in values}
-    summaries = {name: Measure(name, each.summary) for name, each in measures.items() if each.summary is not None}
     group_of_example, counts, start = np.repeat(np.arange(len(sizes)), sizes), [], 0
     for outputs, targets, own_loss in map(itemgetter(0, 1, 2), forwards):
         counts.append(label_counts(targets).cpu())
@@ -246,7 +305,7 @@ def measure_batches(measures: Mapping[str, Measure], forwards: Iterable[Forward]
         for name, of_groups in pieces.items():
             groups, lengths = np.unique(in_batch, return_counts=True)
             with _naming_errors(name, measures[name], len(targets)):
-                kept = _pieces(outputs, targets, lengths.tolist(), summaries.get(name))
+                kept = measures[name].pieces(outputs, targets, lengths.tolist())
             for group, piece in zip(groups, kept, strict=True):
                 of_groups[group].append(piece)
         size = outputs.nbytes if isinstance(outputs, Tensor) else 0
@@ -282,7 +341,7 @@ def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collecti
     """Try a user's metric on the pieces of one group, and return its columns.
 
     Raises:
-        SimulationError: if it fails, returns a tuple or a matrix, or has one of the columns that are ``taken``.
+        SimulationError: if it fails, returns a tuple, or has one of the columns that are ``taken``.
     """
     outputs, targets = joined(pieces)
     count = len(targets)
@@ -304,13 +363,6 @@ def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collecti
         for column, value in values.items():
             number_of(column, value, column in of_examples)
     return list(values)
-
-
-def _pieces(outputs: Tensor, targets: Tensor, lengths: list[int], summary: Measure | None) -> list[Any]:
-    """Divide a batch among groups, and return the outputs and targets of each, or their summary, in main memory."""
-    pairs = zip(torch.split(outputs, lengths), torch.split(targets, lengths), strict=True)
-    kept = (pair if summary is None else summary.precisely(*pair) for pair in pairs)
-    return [tuple(each.cpu() for each in pair) for pair in kept]
 
 
 def _group_means(values: NDArray[Any], weights: NDArray[Any], groups: NDArray[Any]) -> NDArray[Any]:
@@ -359,4 +411,6 @@ def _naming_errors(column: str, measure: Measure, examples: int) -> Iterator[Non
         if isinstance(error, ConfigError):
             raise SimulationError(f"{key}={measure.name}: {error}") from error
         text = f"{type(error).__name__}: {error_text(error)}"
+        if measure.labels_first:
+            text += "; it gets the labels and the raw outputs, so call it in a function of your own if it needs classes"
         raise SimulationError(f"{key}={measure.name}: fails for {examples} examples: {text}") from error

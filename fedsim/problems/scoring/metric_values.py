@@ -50,38 +50,35 @@ def _entries(mapping: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
 
 def has_length(value: Any, examples: int) -> bool:
     """Return whether the first axis of a value is as long as the number of examples."""
-    return len(value) == examples if isinstance(value, tuple) else _array(value).shape[:1] == (examples,)
+    return len(value) == examples if isinstance(value, tuple) else as_numbers(value).shape[:1] == (examples,)
 
 
 def number_of(column: str, value: Any, is_of_examples: bool) -> float:
-    """Return the number for a column: the mean of a value. A vector that is not of the examples gets a warning.
+    """Return the number for a column: the mean of a value. An array that is not of the examples gets a warning.
 
     Raises:
-        ConfigError: for a tuple or a matrix that is not of the examples.
+        ConfigError: for a tuple that is not of the examples.
     """
     if isinstance(value, tuple) and len(value) > 1 and not is_of_examples:
         raise ConfigError(
             f"'{column}' is a tuple of {len(value)} values, whose mean has no meaning; return a mapping, such as "
             '{"precision": precision, "recall": recall}, whose entries become columns'
         )
-    values = _array(value)
+    values = as_numbers(value)
     if values.size > 1 and not is_of_examples:
-        if values.squeeze().ndim > 1:
-            raise ConfigError(
-                f"'{column}' is a matrix {list(values.shape)}, whose mean has no meaning; return one number, or a "
-                'mapping such as {"false_positives": matrix[0, 1]}, whose entries become columns'
-            )
+        kind = "matrix" if values.ndim > 1 else "vector"
         warn_once(
-            f"problem.metrics: '{column}' is a vector, but not of the examples, and only its mean is recorded; return "
+            f"problem.metrics: '{column}' is a {kind}, but not of the examples, and only its mean is recorded; return "
             f'this mean, or a mapping such as {{"{column}_0": values[0], "{column}_1": values[1]}}, whose entries '
             "become columns"
         )
-    return float(np.mean(values))
+    return float(np.mean(values)) if values.size else np.nan
 
 
-def _array(value: Any) -> NDArray[np.float64]:
+def as_numbers(value: Any) -> NDArray[np.float64]:
+    """Return what a metric has returned as an array."""
     if value is None:  # NumPy would convert it to NaN
         raise TypeError("it returns None, must return a number")
     if isinstance(value, Tensor):
-        value = value.cpu().double()  # NumPy has no bfloat16
+        value = value.detach().cpu().double()  # NumPy has no bfloat16
     return np.asarray(value, dtype=np.float64)

@@ -5,7 +5,9 @@ Evaluations give the metrics of classes and labels their ``kind``. Without it, t
 
 from __future__ import annotations
 
+import inspect
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -17,7 +19,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError
 from fedsim.problems.scoring.entities import ENTITY_F1, entity_measure
-from fedsim.problems.scoring.losses import CrossEntropy, binary
+from fedsim.problems.scoring.losses import CrossEntropy, binary, squared
 from fedsim.problems.scoring.measures import (
     Measure,
     example_means,
@@ -176,7 +178,41 @@ def brier_score(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -
     return float(choices_of(kind, targets).brier((probabilities - true.double()).square()))
 
 
-OF_POSITIVE_CLASS = (sensitivity, specificity, precision, average_precision)
+def dice(outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
+    """``2 TP / (2 TP + FP + FN)`` over all examples or pixels. Same as scikit-learn's ``f1_score``.
+
+    It is that of the ``positive`` class, by default class 1 of two. With more classes, or labels, it is the mean that
+    :func:`macro_f1` takes.
+    """
+    return _dice_of(*_overlaps(outputs, targets, kind), positive, choices_of(kind, targets))
+
+
+def iou(outputs: Tensor, targets: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
+    """``TP / (TP + FP + FN)``, for the same classes as :func:`dice`. Same as scikit-learn's ``jaccard_score``."""
+    return _iou_of(*_overlaps(outputs, targets, kind), positive, choices_of(kind, targets))
+
+
+def _overlaps(outputs: Tensor, targets: Tensor, kind: Choices | None = None) -> tuple[Tensor, Tensor]:
+    """Return the sizes of the intersection and of the union of predictions and targets, ``[1, choices]`` each."""
+    _, predicted, true = choices_of(kind, targets).probabilities(outputs, targets)
+    return (predicted & true).sum(0, keepdim=True), (predicted | true).sum(0, keepdim=True)
+
+
+def _dice_of(common: Tensor, union: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
+    return _iou_of(2 * common, union + common, positive, kind)
+
+
+def _iou_of(common: Tensor, union: Tensor, positive: int | None = None, kind: Choices | None = None) -> float:
+    choices, union = choices_of(kind, union), union.sum(0)
+    scores = common.sum(0).double() / union.clamp_min(1)
+    if positive is None:
+        positive = choices.positive(len(scores))
+    if positive is not None:
+        return float(scores[positive])
+    return float((scores if choices.allows_several else scores[union > 0]).mean())
+
+
+OF_POSITIVE_CLASS = (sensitivity, specificity, precision, average_precision, dice, iou)
 """The metrics that depend on which class is positive."""
 
 
@@ -184,6 +220,20 @@ def mean_absolute_error(outputs: Tensor, targets: Tensor) -> Tensor:
     """The absolute error of each example ``[n]``, the mean over its numbers."""
     predicted = NumberPredictor().as_logits(outputs, targets, OutputForm())
     return example_means((predicted.double() - targets.double()).abs())
+
+
+def mse(outputs: Tensor, targets: Tensor) -> Tensor:
+    """The squared error of each example ``[n]``, the mean over its numbers."""
+    return squared(NumberPredictor().as_logits(outputs, targets, OutputForm()).double(), targets.double())
+
+
+def rmse(outputs: Tensor, targets: Tensor) -> float:
+    """The root of the mean squared error of each number of an example, and the mean of these roots.
+
+    Same as scikit-learn's ``root_mean_squared_error``.
+    """
+    errors = NumberPredictor().as_logits(outputs, targets, OutputForm()).double() - targets.double()
+    return float(errors.square().mean(0).sqrt().mean())
 
 
 def r2(outputs: Tensor, targets: Tensor) -> float:
@@ -223,9 +273,13 @@ METRICS = {
         for each in (sensitivity, specificity, precision, average_precision, brier_score)
     },
     "recall": Measure("recall", sensitivity, ("classes", "sequence", "multilabel"), by_example=False),
+    "dice": Measure("dice", dice, ("classes", "sequence", "multilabel"), False, _overlaps, _dice_of),
+    "iou": Measure("iou", iou, ("classes", "sequence", "multilabel"), False, _overlaps, _iou_of),
     ENTITY_F1: entity_measure(),
     "perplexity": Measure("perplexity", perplexity, ("classes", "sequence"), False, _losses_and_counts, _perplexity_of),
     "mean_absolute_error": Measure("mean_absolute_error", mean_absolute_error, ("numbers",)),
+    "mse": Measure("mse", mse, ("numbers",)),
+    "rmse": Measure("rmse", rmse, ("numbers",), by_example=False),
     "r2": Measure("r2", r2, ("numbers",), by_example=False),
     "c_index": Measure("c_index", c_index, ("survival",), by_example=False),
 }
@@ -260,11 +314,7 @@ def metrics_of(metrics: Any, known: Mapping[str, Measure] = METRICS) -> dict[str
     pairs = metrics.items() if isinstance(metrics, Mapping) else [(measure_name(each), each) for each in metrics]
     measures: dict[str, Measure] = {}
     for column, metric in pairs:
-        # A user's function gets all outputs at once, because its result may not be a mean over examples.
-        is_function = callable(metric)
-        measure = (
-            Measure(column, metric, by_example=False) if is_function else measure_by_name("metrics", metric, known)
-        )
+        measure = _own_metric(column, metric) if callable(metric) else measure_by_name("metrics", metric, known)
         if not isinstance(column, str) or not re.fullmatch(r"[A-Za-z]\w*", column):
             raise ConfigError(f"metrics={column}: must be a name of letters, digits and _; give {{NAME: function}}")
         if is_reserved(column):
@@ -273,3 +323,12 @@ def metrics_of(metrics: Any, known: Mapping[str, Measure] = METRICS) -> dict[str
             raise ConfigError(f"metrics={column}: is given twice")
         measures[column] = measure
     return measures
+
+
+def _own_metric(column: str, function: Callable[..., Any]) -> Measure:
+    """Return a user's metric. It gets all outputs at once, because its result may not be a mean over examples."""
+    measure, inner = Measure(column, function, by_example=False), getattr(function, "func", function)
+    # By identity, because a user's wrapper may have copied the name and the module, and swap the arguments itself.
+    if inner is getattr(sys.modules.get("sklearn.metrics"), measure_name(inner), None):
+        measure.labels_first = "X" not in inspect.signature(inner).parameters  # as in silhouette_score(X, labels)
+    return measure

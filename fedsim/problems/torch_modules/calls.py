@@ -28,6 +28,13 @@ from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 LABEL_ARGUMENTS = ("labels", "label", "targets", "target", "y")
 """Names of the argument by which a module may take the targets, to compute its own loss."""
 
+OR_STEP = "or call the model and the loss yourself, in the step of a fedsim.StepProblem (problem=step)"
+"""The end of a message that rejects a user's module or loss."""
+
+
+class TrialError(ConfigError):
+    """A module or a loss does not take or return the tensors that fedsim expects."""
+
 
 class Forward(NamedTuple):
     """The result of a forward pass."""
@@ -88,9 +95,13 @@ class ModuleCall:
         outputs = self.outputs_in(returned)
         if self.shift:  # the targets are shifted, because a slice of the logits would be copied
             targets = mirrored(lambda labels: functional.pad(labels[:, 1:], (0, 1), value=IGNORED), targets)
-        if self.aligns_masks and isinstance(outputs, Tensor) and outputs.shape[2:] == targets.shape[1:]:
+        if self.aligns(outputs, targets):
             outputs = outputs.movedim(1, -1) if targets.dtype is torch.int64 else outputs.squeeze(1)
         return Forward(outputs, targets, part_of(returned, "loss").mean() if self.own_loss else None, returned)
+
+    def aligns(self, outputs: Any, targets: Tensor) -> bool:
+        """Return whether a call moves or drops the second axis of these outputs of the module."""
+        return self.aligns_masks and isinstance(outputs, Tensor) and outputs.shape[2:] == targets.shape[1:]
 
     def outputs_in(self, returned: Any) -> Any:
         """Return the outputs in what the module has returned; None if they cannot be found."""
@@ -203,11 +214,11 @@ def find_call(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor,
             name = type(module).__name__
             reject_named_gpu(lambda: with_labels.returned(module, inputs, targets), f"model: {name}", "x")
             reason = error_text(returned).partition("\n")[0]
-            raise ConfigError(
+            raise TrialError(
                 f"model: {name} cannot take {described(inputs)} with targets of shape {list(targets.shape[1:])} "
                 f"({reason})"
             ) from returned
-        raise ConfigError(f"problem.loss=model: {type(module).__name__} returns no loss; choose another loss")
+        raise TrialError(f"problem.loss=model: {type(module).__name__} returns no loss; choose another loss")
     shift = with_labels.labels is not None and _is_causal(with_labels, module, inputs, targets)
     if own_loss is False:
         # A decoder reads the labels; without them, BART's would read the inputs.

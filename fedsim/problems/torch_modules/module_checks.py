@@ -15,7 +15,7 @@ from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.vectors import same_values
 from fedsim.data.batches import tensors_in
 from fedsim.data.summary import listed
-from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall, described, items_of
+from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall, TrialError, described, items_of
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, train_mode
 from fedsim.problems.torch_modules.named_gpu import named_gpu_error, reject_named_gpu
 
@@ -139,10 +139,10 @@ def _check_outputs(outputs: Any, name: str, n: int, shape: tuple[int, ...] | Non
     if output_shape[:1] != (n,) or is_wrong:
         result = list(output_shape) if isinstance(outputs, Tensor) else type(outputs).__name__
         wanted = str([n, *shape]) if shape is not None else f"[{n}, ...]"
-        raise ConfigError(f"model: {name} must make outputs {wanted} of {n} examples, got {result}")
+        raise TrialError(f"model: {name} must make outputs {wanted} of {n} examples, got {result}")
     if not outputs.is_floating_point():
         dtype = str(outputs.dtype).removeprefix("torch.")
-        raise ConfigError(f"model: {name} must make outputs of floats, got {dtype}")
+        raise TrialError(f"model: {name} must make outputs of floats, got {dtype}")
 
 
 def _check_evaluation(module: nn.Module, trial: _Trial) -> None:
@@ -158,13 +158,13 @@ def _check_evaluation(module: nn.Module, trial: _Trial) -> None:
         with evaluation_mode(module):
             alone.append(_checked_call(module, _Trial(*each, trial.call)))
     if alone[0].shape != together[:1].shape:
-        raise ConfigError(
+        raise TrialError(
             f"model: {type(module).__name__} must make outputs {list(together[:1].shape)} of one example, got "
             f"{list(alone[0].shape)}; squeeze(-1) keeps the dimension of the batch"
         )
     tolerance = max(1e-4, 8 * torch.finfo(together.dtype).eps)
     if not torch.allclose(torch.cat(alone), together, rtol=tolerance, atol=tolerance, equal_nan=True):
-        raise ConfigError(
+        raise TrialError(
             f"model: in evaluation {type(module).__name__} gives another output for an example alone than in a batch "
             "(as BatchNorm without running statistics, and layers with random numbers); metrics would depend on the "
             "order of the data"
@@ -180,7 +180,7 @@ def _checked_call(module: nn.Module, trial: _Trial) -> Any:
         name, mode = type(module).__name__, "training" if module.training else "evaluation"
         reject_named_gpu(lambda: trial.call(module, trial.inputs, trial.targets), f"model: {name}", "x")
         remedy = "" if list(tensors_in(trial.inputs)) else "; for texts, take model=huggingface"
-        raise ConfigError(
+        raise TrialError(
             f"model: {name} cannot take {described(trial.inputs)}, {len(trial.targets)} at once in {mode} ({reason})"
             + remedy
         ) from error
@@ -197,7 +197,7 @@ def _ask_for_output(name: str, returned: Any, output: int | str | None) -> None:
     tensors = [f"{key} {list(each.shape)}" for key, each in items_of(returned).items() if isinstance(each, Tensor)]
     if tensors:
         start = "model" if output is None else f"problem.output={output}: is no tensor"
-        raise ConfigError(
+        raise TrialError(
             f"{start}: {name} returns the tensors {listed(tensors)}; set problem.output to the position or key of the "
             "logits or predictions (in Python: output=...)"
         )

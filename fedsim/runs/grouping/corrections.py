@@ -18,13 +18,16 @@ from fedsim.core.errors import FedsimError
 from fedsim.core.files import open_plain, read_json
 from fedsim.core.special_cases import (
     AWAITED_GOSSIP,
+    BROADCAST,
     CHANGED_PENALTY,
     GPU_ROUNDING,
+    IGNORED_CLASS,
     LARGER_ROUND,
     LOWERED_STEPS,
     MISREAD_GRAPH,
     RATE_AFTER_DRAW,
     SPECIAL_CASES,
+    UNPADDED,
 )
 from fedsim.legacy.unrecorded import unrecorded_gaps
 from fedsim.runs.grouping.origins import named_groups
@@ -156,6 +159,13 @@ def _ignored_positive_class(run: Run) -> bool:
     """Return whether nodes with their own data have measured a metric of the positive class."""
     names = {"sensitivity", "specificity", "average_precision"}
     return {"positive_class", "evaluated_at_sites"} <= run.summary.keys() and bool(names & set(run.metrics))
+
+
+def _had_swapped_metric(run: Run) -> bool:
+    """Return whether a run has a metric of scikit-learn, except for those whose value has not changed."""
+    same = r"(root_)?(mean|median)_(squared|absolute)(_log)?_error|max_error|(silhouette|calinski|davies)_\w+"
+    names = re.findall(r"sklearn\.metrics[\w.]*\.(\w+)", str(_values(run, "metrics")))
+    return not all(re.fullmatch(same, each) for each in names)
 
 
 def _had_long_norms(run: Run) -> bool:
@@ -514,6 +524,10 @@ CORRECTIONS = (
         "the loss and gradient on the server's examples, if the strategy uses them, were a mean of the batches' means",
     ),
     CorrectedResult("0.9.0", _ignored_positive_class, "nodes with their own data ignored the positive class"),
+    CorrectedResult("0.10.0", lambda run: BROADCAST in run.manifest, "its own loss or metric compared all pairs"),
+    CorrectedResult("0.10.0", lambda run: IGNORED_CLASS in run.manifest, "metrics counted the loss's ignore_index"),
+    CorrectedResult("0.10.0", lambda run: UNPADDED in run.manifest, "evaluations padded what training did not"),
+    CorrectedResult("0.10.0", _had_swapped_metric, "functions of sklearn.metrics got the outputs as y_true"),
 )  # fmt: skip
 
 

@@ -31,7 +31,7 @@ from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of
 from fedsim.problems.base import details_of
 from fedsim.problems.sharing import warn_of_untrained
-from fedsim.problems.supervised import Supervised, choose_trained_weights, keep_all_layers
+from fedsim.problems.supervised import Supervised, choose_trained_weights, keep_all_layers, train_singly
 from fedsim.runs.old_run import old_run
 from fedsim.runs.preparation.architectures import assign_architectures
 from fedsim.runs.preparation.client_numbers import check_client_numbers
@@ -170,11 +170,12 @@ def _warn_of_small_clients(sim: Simulation) -> None:
 
 
 def _choose_trained(problem: Problem, strategy: Strategy) -> None:
-    """Tell the problem whether clients keep all layers, and whether a rule brings adapters in place of peft's."""
+    """Tell the problem what its preparation depends on among the settings of the local rules."""
     if isinstance(problem, Supervised):
         rules = strategy.jobs.values()
         choose_trained_weights(problem, any(getattr(rule, "replaces_adapters", False) for rule in rules))
         keep_all_layers(problem, any(rule.keeps_all_layers for rule in rules))
+        train_singly(problem, {rule.batch_size for rule in rules} == {1})
 
 
 def _seeded_for_preparation(randomness: Randomness) -> AbstractContextManager[None]:

@@ -203,7 +203,7 @@ def class_summary(sim: Simulation) -> dict[str, Any]:
     if classes.positive is not None and any(each in OF_POSITIVE_CLASS for each in functions):
         entries["positive_class"] = classes.names[classes.positive]
     model = _classifying_model(sim, problem, classes, functions)
-    if model is None:
+    if model is None or evaluator.label_fit.of_loss:  # the model need not predict a class that its loss ignores
         return entries
     with sim.evaluation._seeded():
         probability, predicted, true = class_predictions(evaluator, model, classes.positive)
