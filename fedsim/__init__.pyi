@@ -69,6 +69,7 @@ from .problems.convex import LeastSquares as LeastSquares
 from .problems.convex import LogisticRegression as LogisticRegression
 from .problems.convex import Quadratic as Quadratic
 from .problems.features import check_features as check_features
+from .problems.step import StepProblem as StepProblem
 from .runs import Run as Run
 from .runs.monitoring.tracking import Tracker as Tracker
 from .runs.simulate import simulate as simulate

@@ -220,7 +220,7 @@ class Federation(ABC):
         """
         raise ConfigError(
             "problem.server_examples=null: this strategy needs examples at the server; give a share of the training "
-            "examples, such as 0.1, or a file"
+            "examples, such as 0.1, or a file, with problem=classification or regression"
         )
 
     @property

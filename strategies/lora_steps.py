@@ -27,6 +27,7 @@ from fedsim import (
     LocalSGD,
     PlannedTask,
     Regression,
+    StepProblem,
     TensorSpec,
     Work,
 )
@@ -125,7 +126,8 @@ class LowRankSteps(LocalSGD):
     def prepare(self, problem: Any) -> None:
         """Find the linear layers of the model."""
         super().prepare(problem)
-        module = problem.loaded_module(problem.initial()) if isinstance(problem, (Classification, Regression)) else None
+        has_module = isinstance(problem, (Classification, Regression, StepProblem))
+        module = problem.loaded_module(problem.initial()) if has_module else None
         layout = problem.layout
         place = _places(layout)
         trained = [name for name in place if place[name].start < layout.size - layout.statistics]  # not frozen ones

@@ -38,6 +38,7 @@ from fedsim.data.folds import Tested
 from fedsim.data.given import AsGiven, example_shape
 from fedsim.data.hashing import content_sha256, unordered_sha256
 from fedsim.data.holding_out import Ties
+from fedsim.data.items import item_fields
 from fedsim.data.labels import (
     ClientNames,
     client_texts,
@@ -398,6 +399,38 @@ class Dataset:
         fields = lazy_fields(parts, given, clients, fingerprint, test_clients)
         data = cls(**fields, augment=check_augment(augment), as_given=_as_given(first))
         return data if mean is None and std is None else data.with_scaling(mean, std)
+
+    @classmethod
+    def from_items(
+        cls,
+        train: Any,
+        test: Any = None,
+        *,
+        collate: Collate | None = None,
+        labels: Any = None,
+        clients: Any = None,
+        test_clients: Any = None,
+        fingerprint: str | None = None,
+        name: str = "data",
+    ) -> Dataset:
+        """Create a lazy data set for a :class:`fedsim.StepProblem`. Its items are not converted, and need no labels.
+
+        Args:
+            train: items for training: an object with ``len()`` and an item at each position. Or a list with one data
+                set of torch for each client.
+            test: items for testing, in the same forms; None splits off a fifth.
+            collate: makes a batch of a list of items; None for the default of torch's ``DataLoader``.
+            labels: the class of each item of ``train``, for partitions such as ``Dirichlet``.
+            clients: natural clients of the items of ``train``, see :meth:`from_examples`.
+            test_clients: the same for ``test``.
+            fingerprint: a text that changes whenever the items change. It saves reading all items for their hash.
+            name: name of the data in error messages.
+        """
+        if clients is None and isinstance(train, list) and has_data_sets(train):
+            train, clients = joined(f"{name}: train", train)
+        if test_clients is None and isinstance(test, list) and has_data_sets(test):
+            test, test_clients = joined(f"{name}: test", test)
+        return cls(**item_fields(name, train, test, collate, labels, clients, test_clients, fingerprint))
 
     def with_scaling(self, mean: Any, std: Any) -> Dataset:
         """Return a copy whose images are standardised by this mean and deviation, such as a pretrained model's.

@@ -12,10 +12,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from torch.utils.data import StackDataset
+
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset, Source
 from fedsim.data.encoding import Encoding
+from fedsim.data.examples import is_indexable
 from fedsim.data.hashing import content_sha256
+from fedsim.data.items import Items
 from fedsim.data.reading import step
 from fedsim.data.target_kinds import target_kind
 from fedsim.data.user_sets import (
@@ -76,6 +80,19 @@ def unscaled_data(data: Any, targets: str, reason: str) -> Dataset:
     return converted.described(f'read with scaling="none", since they cannot be used as images ({reason})')
 
 
+def as_items(data: Any) -> Dataset | Source:
+    """As :func:`as_source`, but by :meth:`Dataset.from_items`. Arrays ``(x, y)`` become a data set of pairs."""
+    if isinstance(data, (Dataset, Source)) and not is_indexable(data):  # a data set may have its own load()
+        return data
+    parts = [data] if isinstance(data, list) else _train_and_test(data)
+    for at, part in enumerate(parts):
+        if isinstance(part, tuple) and all(map(is_array, part)):
+            if len(set(map(len, part))) > 1:
+                raise ConfigError("data: its arrays differ in length; for a test set, call Dataset.from_items")
+            parts[at] = StackDataset(*part)
+    return Dataset.from_items(*parts)
+
+
 def _is_huggingface(data: Any) -> bool:
     train = data["train"] if isinstance(data, Mapping) and "train" in data else data
     return hasattr(train, "column_names")  # only data sets of Hugging Face have this attribute
@@ -103,7 +120,7 @@ def load_and_hash(
         encoding = None if "encoding" in options else encoding
     if not isinstance(data, Dataset):
         raise ConfigError(f"data: {type(source).__name__}.load() must return a Dataset, not another source")
-    if data.targets != targets:
+    if data.targets != targets and not isinstance(data.train_x, Items):
         raise ConfigError(
             f"{data.name}: holds {target_kind(data.targets).description} (targets={data.targets}), but the problem "
             f"needs {target_kind(targets).description} (targets={targets})"

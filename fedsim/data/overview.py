@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from fedsim.data.dataset import Dataset
+from fedsim.data.items import Items
 from fedsim.data.summary import counted, listed
 from fedsim.data.target_kinds import target_kind
 
@@ -15,7 +16,8 @@ def overview(data: Dataset) -> tuple[str, ...]:
     parts = [f"{len(data.train_y):,} training and {len(data.test_y):,} test {unit}"]
     if len(data.shape) > 1 or (data.shape and unit == "examples"):
         parts[0] += f" of shape {list(data.shape)}"
-    if targets := target_kind(data.targets).describe(data.outputs, data.label_names):
+    has_labels = data.classes or not isinstance(data.train_x, Items)
+    if has_labels and (targets := target_kind(data.targets).describe(data.outputs, data.label_names)):
         parts.append(targets)
     if data.train_ids is not None:
         ids = np.unique(data.train_ids.numpy()).tolist()

@@ -22,6 +22,7 @@ from fedsim.data.folds import Tested
 from fedsim.data.given import FORMS
 from fedsim.data.hashing import content_sha256
 from fedsim.data.images import Embedded
+from fedsim.data.items import Items
 from fedsim.data.loading import as_source, load_and_hash
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
@@ -59,7 +60,7 @@ class LabelledProblem(Problem):
     """
 
     data_depends_on_seed = False
-    _can_augment = False
+    _can_augment = _fedsim_takes_items = False
     data_summary: tuple[str, ...] = ()
     _data_remarks: tuple[str, ...] = ()
     _new_remarks: tuple[str, ...] = ()
@@ -109,6 +110,8 @@ class LabelledProblem(Problem):
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         data, self._data_sha256 = self._load_data()
+        if isinstance(data.train_x, Items) and not self._fedsim_takes_items:
+            raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
         self._sites, self._has_groups = Sites.of(data), data.ties is not None and data.ties.groups is not None
         self._tested = data.tested
         if data.augment and not self._can_augment:

@@ -78,6 +78,7 @@ from fedsim.problems.labelled import CLIENTS_AT_ONCE, LabelledProblem
 from fedsim.problems.models import Architectures, Mlp, Model
 from fedsim.problems.module_preparation import (
     PreparedModule,
+    TriedModule,
     divide_model,
     output_count,
     prepare_module,
@@ -315,6 +316,7 @@ class Supervised(LabelledProblem):
     computed_by = "torch"
     to_predictions = PredictionsOfKind()
     _can_augment = True
+    _fedsim_evaluator = Evaluator
     allowed_targets: ClassVar[tuple[str, ...]]
     """The values that ``targets`` may have; the first is the default."""
 
@@ -489,9 +491,9 @@ class Supervised(LabelledProblem):
         if fit.intervals:
             self._loss = hazard_loss(fit.intervals)
         forms = FormChoice(given_form(data, bool(fit.moments)), self._server_encoding)
-        prepared = prepare_module(self, data, randomness, partial(try_module, self, data, forms))
+        prepared = prepare_module(self, data, randomness, partial(self._fedsim_try_module, data, forms))
         self._take_module(prepared, data)
-        self._fedsim_evaluates_singly = self._fedsim_trains_singly and _would_pad(self)
+        self._fedsim_evaluates_singly = self._fedsim_trains_singly and self._fedsim_needs_single_examples()
         self._prepare_examples(data, randomness)
         if isinstance(self.model, nn.Module):
             _check_copy(self, in_main_memory(self.model))
@@ -510,6 +512,18 @@ class Supervised(LabelledProblem):
         if warning := has_labels and cancelling_weights(self, self._loss.function):
             warn_once(warning)
             self.remarks = (*self.remarks, warning)
+
+    def _fedsim_try_module(
+        self, data: Dataset, forms: FormChoice, module: nn.Module, train_x: Any, test_x: Any
+    ) -> TriedModule:
+        return try_module(self, data, forms, module, train_x, test_x)
+
+    def _fedsim_needs_single_examples(self) -> bool:
+        """Whether larger batches would be padded without a mask. Of the training set, only a sample is read."""
+        if not isinstance(self.test_x, Examples):
+            return False
+        parts = (self.train_x, READ_AT_ONCE), (self.test_x, len(self.test_x))
+        return any(pads_without_mask(examples, self.call, count) for examples, count in parts)
 
     @override
     def _describe_use(self, data: Dataset) -> DataUse:
@@ -1196,14 +1210,6 @@ def _take_forms(problem: Supervised, forms: FormChoice) -> None:
         problem._encoding = replace(problem._encoding, inputs={**problem._encoding.inputs, FORMS: forms.chosen})
 
 
-def _would_pad(problem: Supervised) -> bool:
-    """Return whether evaluations would pad examples without a mask. Of the training set, only a sample is read."""
-    if not isinstance(problem.test_x, Examples):
-        return False
-    parts = (problem.train_x, READ_AT_ONCE), (problem.test_x, len(problem.test_x))
-    return any(pads_without_mask(examples, problem.call, count) for examples, count in parts)
-
-
 def corrected_measures(problem: object) -> list[str]:
     """Return the special cases of a prepared problem's loss and metrics, which releases before 0.10.0 got wrong."""
     if not isinstance(problem, Supervised):
@@ -1219,7 +1225,7 @@ def corrected_measures(problem: object) -> list[str]:
 
 def evaluator_of(problem: Supervised) -> Evaluator:
     """Return the evaluator of a prepared problem, for its present attributes and :meth:`~Supervised.measures`."""
-    return Evaluator(
+    return problem._fedsim_evaluator(
         problem._module_gradients,
         problem.sharing,
         example_set(problem.test_x, problem.test_y),

@@ -81,7 +81,7 @@ class LabelTable:
         if self._classes is None:
             raise ConfigError(
                 "partition: this one divides examples by their class, and these have none; take iid, size or natural, "
-                "or sampled with partition.alpha=null"
+                "or sampled with partition.alpha=null; Dataset.from_items takes classes as labels="
             )
         return self._classes
 

@@ -120,7 +120,8 @@ class Evaluator:
         is_on_cpu = self.assistance.device is None and self.gradients.flat.values.device.type == "cpu"
         # A user's metric of all outputs may rely on their order.
         may_sort = all(each.by_example or each.is_named for each in self.given_measures.values())
-        return Batching(self.cost.batch_size(self.at_once) if is_on_cpu else self.at_once, self.limit, may_sort)
+        size = self.cost.batch_size(self.at_once) if is_on_cpu else self.at_once
+        return Batching(min(size, self.limit.examples), self.limit, may_sort)
 
     # ---- the module ------------------------------------------------------------------------------
 
@@ -185,6 +186,10 @@ class Evaluator:
         if flat is not self.gradients.flat:
             inputs, targets = moved((inputs, targets), flat.values.device)
         return flat.call(flat.module, inputs, targets)
+
+    def _to_measure(self, forward: Forward) -> Forward:
+        """Return a forward pass as the measures take it."""
+        return forward
 
     # ---- results ---------------------------------------------------------------------------------
 
@@ -304,7 +309,7 @@ class Evaluator:
         def forward(inputs: Any, targets: Tensor) -> Forward:
             result = flat.call(flat.module, inputs, targets)
             aligned.append(flat.call.aligns(flat.call.outputs_in(result.returned), targets))
-            return result
+            return self._to_measure(result)
 
         try:
             with evaluation_mode(flat.module):

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from fedsim.core.errors import ConfigError
 from fedsim.data.labels import IGNORED
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
@@ -53,7 +54,12 @@ class Batch:
 
     def outputs(self, module: nn.Module) -> Tensor:
         """Return the module's logits or predicted numbers, ``[n, ...]``."""
-        outputs: Tensor = self.forward(module).outputs
+        outputs = self.forward(module).outputs
+        if not isinstance(outputs, Tensor):
+            raise ConfigError(
+                "model: this run needs its outputs or its head, but gets only a loss; let the module also return "
+                "'logits', or problem.step 'outputs'; problem.private can name layers instead"
+            )
         return outputs.to(self._dtype)
 
     def loss(self, module: nn.Module) -> Tensor:

@@ -327,8 +327,9 @@ def metrics_of(metrics: Any, known: Mapping[str, Measure] = METRICS) -> dict[str
 
 def _own_metric(column: str, function: Callable[..., Any]) -> Measure:
     """Return a user's metric. It gets all outputs at once, because its result may not be a mean over examples."""
-    measure, inner = Measure(column, function, by_example=False), getattr(function, "func", function)
+    measure = Measure(column, function, by_example=False)
+    inner: Any = getattr(function, "func", function)
     # By identity, because a user's wrapper may have copied the name and the module, and swap the arguments itself.
-    if inner is getattr(sys.modules.get("sklearn.metrics"), measure_name(inner), None):
-        measure.labels_first = "X" not in inspect.signature(inner).parameters  # as in silhouette_score(X, labels)
+    if getattr(sys.modules.get("sklearn.metrics"), measure_name(inner), None) is inner:
+        measure.labels_first = "X" not in inspect.signature(function).parameters  # as in silhouette_score(X, labels)
     return measure

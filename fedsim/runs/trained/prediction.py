@@ -193,7 +193,7 @@ def _check_predicts(run: TrainedRun, saved: Saved | None, data: Any) -> None:
     if not has_model:
         raise ConfigError(
             f"{_name(run)}: has no model that predicts examples; that needs problem=classification, regression or "
-            "logistic"
+            "logistic; with problem=step, load run.model into your module"
         )
     if saved is not None and data is not None:
         raise ConfigError(f"--data: has no effect, {_name(run)} has saved the encoding of its data; leave it out")

@@ -1,0 +1,132 @@
+"""Evaluates by a user's step: averages its numbers, and computes metrics of all its outputs and targets."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import starmap
+from typing import Any
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.problems.evaluating.measuring import ChooseForm, Evaluator, Forwards
+from fedsim.problems.scoring.entities import ENTITY_F1
+from fedsim.problems.scoring.given_form import GivenForm
+from fedsim.problems.scoring.measures import Measure, label_counts
+from fedsim.problems.scoring.metric_values import as_numbers, values_by_column
+from fedsim.problems.scoring.metrics import METRICS
+from fedsim.problems.scoring.predictions import Predictions
+from fedsim.problems.torch_modules.calls import Forward
+from fedsim.problems.torch_modules.step_call import StepResult
+
+__all__: list[str] = []
+
+
+class StepEvaluator(Evaluator):
+    """Its measures get a :class:`StepResult` in place of outputs."""
+
+    @override
+    def _forwards(self) -> Forwards:
+        return lambda batches: map(self._to_measure, starmap(self._forward, batches))
+
+    @override
+    def _to_measure(self, forward: Forward) -> Forward:
+        result = forward.returned._replace(numbers=numbers_of(forward.returned))
+        for name in sorted(result.numbers.keys() - self.given_measures.keys()):
+            warn_once(f"problem.step: '{name}' is not recorded; return it for every batch")
+        return forward._replace(outputs=result)
+
+    @override
+    def try_metrics(self, metrics: dict[str, Measure], choose: ChooseForm) -> dict[str, list[str]]:
+        return super().try_metrics(metrics, lambda _, metric, *__: metric)  # the step has chosen the tensors
+
+
+@dataclass(frozen=True)
+class NamedMetric:
+    """One of fedsim's metrics, as a function of a step's outputs and targets. Their shapes show their kind."""
+
+    name: str
+    single_output: str = "logit"
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Any:
+        """Return the value for all examples."""
+        metric = METRICS[self.name]
+        if not outputs.is_floating_point():
+            raise ConfigError("needs the logits or predicted numbers as outputs, not classes")
+        if "classes" not in metric.target_kinds:
+            return metric(outputs.reshape(len(outputs), -1), targets.reshape(len(targets), -1))
+        if not targets.long().to(targets).equal(targets):
+            raise ConfigError("needs classes as targets, not fractions")
+        targets = targets.squeeze(1) if targets.ndim > 1 else targets
+        is_single = outputs.numel() == targets.numel()
+        if is_single and not targets.bool().to(targets).equal(targets):
+            raise ConfigError("needs targets of 0 and 1 for outputs of the same shape")
+        targets = targets.bool() if is_single and targets.ndim > 1 else targets.long()
+        is_first = outputs.shape[2:] == targets.shape[1:] and (targets.ndim > 2 or outputs.shape[:-1] != targets.shape)
+        value = metric(Predictions(self.single_output, 2, is_first).logits(outputs, targets), targets)
+        if not metric.by_example:
+            return value
+        counts = label_counts(targets)
+        return (value.double() * counts).sum() / counts.sum()
+
+
+class _Number(Measure):
+    """A number that the step returns. It counts for each example of its batch."""
+
+    @override
+    def precisely(self, outputs: Any, targets: Tensor) -> Any:
+        return self.function(outputs, targets)
+
+
+def _number(name: str, result: Any, targets: Tensor) -> Tensor:
+    return torch.full((len(targets),), result.numbers.get(name, math.nan), dtype=torch.float64)
+
+
+class _OfOutputs(Measure):
+    """A metric of the step's outputs and targets, which may have more rows than the batch has items."""
+
+    form = GivenForm()
+
+    @override
+    def pieces(self, outputs: Any, targets: Tensor, lengths: list[int]) -> list[Any]:
+        pair = outputs.outputs, outputs.targets
+        if not all(isinstance(each, Tensor) for each in pair):
+            raise ConfigError("needs the tensors 'outputs' and 'targets' in the mapping that problem.step returns")
+        return [tuple(each.detach().cpu().reshape(each.shape or 1) for each in pair)]  # a batch belongs to one group
+
+
+def numbers_of(result: StepResult) -> dict[str, float]:
+    """Return the further entries of a step's mapping by column: a number, or the mean of one for each example."""
+    numbers = {}
+    for column, value in values_by_column("step", result.numbers).items():
+        try:
+            numbers[column] = float(as_numbers(value).mean())
+        except (TypeError, ValueError):
+            raise ConfigError(f"its entry '{column}' is a {type(value).__name__}, must be a number") from None
+    return numbers
+
+
+def step_measures(
+    wanted: Mapping[str, Measure], numbers: Mapping[str, float], single_output: str
+) -> dict[str, Measure]:
+    """Return the ``wanted`` metrics, which may name numbers of the step, followed by its other numbers."""
+    of_step: dict[str, Measure] = {name: _Number(name, partial(_number, name)) for name in numbers}
+    measures: dict[str, Measure] = {}
+    for column, metric in wanted.items():
+        function = metric.function
+        if isinstance(function, NamedMetric):
+            if function.name in of_step:
+                measures[column] = of_step[function.name]
+                continue
+            check_choice("problem.metrics", function.name, [*of_step, *sorted(METRICS.keys() - {ENTITY_F1})])
+            function = replace(function, single_output=single_output)
+        if column in of_step:
+            raise ConfigError(f"problem.metrics={column}: the step returns a number of this name; rename one")
+        measures[column] = _OfOutputs(column, function, by_example=False).changed(labels_first=metric.labels_first)
+    return measures | of_step

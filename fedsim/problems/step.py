@@ -1,0 +1,212 @@
+"""The problem whose loss and metrics come from a user's ``step(model, batch)``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from typing_extensions import override
+
+from fedsim.core.checks import without_omegaconf
+from fedsim.core.directions import check_better
+from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.randomness import Randomness, seeded
+from fedsim.data.dataset import Dataset
+from fedsim.data.items import Items
+from fedsim.data.loading import as_items
+from fedsim.data.partitions import Partition
+from fedsim.data.target_kinds import TARGET_KINDS
+from fedsim.problems.base import ModelMetric, Poison
+from fedsim.problems.data_use import has_own_model
+from fedsim.problems.evaluating.example_sets import example_set
+from fedsim.problems.evaluating.step_metrics import NamedMetric, StepEvaluator, numbers_of, step_measures
+from fedsim.problems.form_choice import FormChoice
+from fedsim.problems.gradients.batch import Batch
+from fedsim.problems.gradients.copy_trial import restoring
+from fedsim.problems.module_preparation import TriedModule
+from fedsim.problems.module_warnings import ends_in_sigmoid
+from fedsim.problems.scoring.measures import Measure, measure_name
+from fedsim.problems.scoring.metrics import metrics_of
+from fedsim.problems.supervised import Supervised
+from fedsim.problems.thread_use import ThreadUse
+from fedsim.problems.torch_modules.module_checks import check_module
+from fedsim.problems.torch_modules.modules import evaluation_mode, train_mode
+from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
+from fedsim.problems.torch_modules.step_call import StepCall
+from fedsim.problems.torch_modules.trial_batch import floating_dtype
+
+
+class StepProblem(Supervised):
+    """Training of a torch module by your own function ``step(model, batch)``, as in Lightning.
+
+    The other arguments are those of :class:`~fedsim.problems.supervised.Supervised`.
+
+    Args:
+        data: a result of :meth:`fedsim.Dataset.from_items`, a data set of torch, or a pair ``(train, test)`` of these.
+            The step gets their items as a ``DataLoader`` collates them. From any other source or ``Dataset``, it gets
+            the converted ``[inputs, labels]``. Default: the embedded images.
+        step: a function of the model and a batch, for training and evaluation. It returns the mean loss, or a mapping
+            with ``loss``, further numbers to record, and for ``metrics`` the tensors ``outputs`` and ``targets``.
+        metrics: functions or names of metrics, which are computed from all ``outputs`` and ``targets``, or names of
+            the step's numbers. The run key ``target`` refers to the first, and without any to the loss.
+        targets: kind of the labels in a file, such as ``numbers``. Default: ``classes``.
+    """
+
+    allowed_targets = tuple(TARGET_KINDS)
+    _fedsim_takes_items = True
+    _fedsim_evaluator = StepEvaluator
+
+    def __init__(
+        self,
+        data: Any = None,
+        model: Any = None,
+        partition: Partition | None = None,
+        step: Callable[[Any, Any], Any] | None = None,
+        metrics: Any = None,
+        targets: str | None = None,
+        validation: float = 0.1,
+        client_validation: float = 0.0,
+        client_test: float = 0.0,
+        private: str = "none",
+        buffers: str = "average",
+        precision: str = "float32",
+        better: Mapping[str, str] | str | None = None,
+        monitor: str = "shared",
+        micro_batch: int | None = None,
+        evaluate_train: bool = False,
+    ) -> None:
+        if not callable(step) or isinstance(step, type):
+            raise ConfigError(f"step={step}: must be a function of model and batch; in yaml, {{_target_: FILE.NAME}}")
+        if isinstance(step, nn.Module) and list(step.parameters()):
+            raise ConfigError(
+                f"step={measure_name(step)}: has parameters, which are not trained; move them to the model"
+            )
+        self.step, metrics = step, without_omegaconf(metrics)
+        super().__init__(
+            None if data is None else as_items(data), model, partition, targets, "model", _as_functions(metrics),
+            validation=validation, client_validation=client_validation, client_test=client_test, private=private,
+            buffers=buffers, precision=precision, better=better, monitor=monitor, micro_batch=micro_batch,
+            evaluate_train=evaluate_train,
+        )  # fmt: skip
+        self.metrics = metrics
+        if targets is not None and isinstance(getattr(self.data, "train_x", None), Items):
+            raise ConfigError(f"targets={targets}: has no effect, the step gets the items as they are; leave it out")
+
+    @override
+    def _stated_directions(self) -> dict[str, str]:
+        if self._fedsim_entries is None and isinstance(self.better, Mapping):  # the step's numbers are not known yet
+            return check_better(self.better)
+        return super()._stated_directions()
+
+    @override
+    def prepare_data(self, data: Dataset, randomness: Randomness) -> None:
+        if isinstance(data.train_x, Items) and not has_own_model(self):
+            raise ConfigError(f"model: {type(self.model).__name__} needs inputs and labels; give your own module")
+        self.targets = self._targets = data.targets
+        super().prepare_data(data, randomness)
+
+    @override
+    def _fedsim_try_module(
+        self, data: Dataset, forms: FormChoice, module: nn.Module, train_x: Any, test_x: Any
+    ) -> TriedModule:
+        dtype, loss = floating_dtype(module), Measure(measure_name(self.step), self.step)
+        # Classes keep fedsim's numbers, by which its models order their outputs.
+        to_labels = (
+            None if isinstance(train_x, Items) else partial(forms.given._replace(values=()).labels, floats=dtype)
+        )
+        call = StepCall(step=self.step, to_labels=to_labels)
+        rows = torch.linspace(0, len(train_x) - 1, 1 if self._fedsim_trains_singly else min(4, len(train_x))).long()
+        inputs, targets = example_set(train_x, data.train_y).read(rows)
+        batch = Batch(inputs, targets, call, loss, dtype)
+
+        numbers = _try_step(module, batch, call)
+        check = partial(check_module, module, inputs, None, replace(call, has_outputs=False), targets, are_rows=False)
+        effects = check()._replace(draws=True)  # a step may draw on a branch that the trial has not taken
+        single_output = "probability" if self.metrics and ends_in_sigmoid(module, batch) else "logit"
+        self._metrics = step_measures(metrics_of(_as_functions(self.metrics)), numbers, single_output)
+        return TriedModule(call, (inputs, targets), loss, effects, check)
+
+    @override
+    def _fedsim_needs_single_examples(self) -> bool:
+        return True  # a step for batches of one may fail for larger ones, or read only their first item
+
+    # The shortcuts for layers and frozen features assume that the module's forward pass is all that is computed.
+
+    @override
+    def _choose_gradients(self) -> None:
+        self._module_gradients = replace(self._module_gradients, obstacle="of problem.step")
+        self.computed_by = "torch, with autograd and not the kernel, because of problem.step"
+
+    @override
+    def _find_backbone(self) -> None:
+        pass
+
+    @override
+    def _thread_use(self) -> ThreadUse:
+        return replace(super()._thread_use(), doubt="problem.step may call any method of the model")
+
+    @property
+    @override
+    def interface(self) -> Any:
+        """None, because only the step says how the model is called."""
+        return None
+
+    @override
+    def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
+        if isinstance(self.train_x, Items):
+            raise ConfigError("attack: changes labels, which only problem.step finds in its items; attack the updates")
+        super().change_examples(clients, change)
+
+    @override
+    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        if isinstance(self.train_x, Items):
+            raise ConfigError("strategy: needs an input of the model, but has only items; take Dataset.from_torch")
+        return super().network(x)
+
+    @override
+    def add_metric(self, name: str, metric: ModelMetric) -> None:
+        raise ConfigError(f"problem=step: the metric {name} needs inputs and labels; take problem=classification")
+
+
+def _as_functions(metrics: Any) -> Any:
+    """Return the setting ``metrics`` as a mapping from columns to functions."""
+    if isinstance(metrics, str) or callable(metrics):
+        metrics = [metrics]
+    if isinstance(metrics, Sequence):
+        if len(by_name := {measure_name(each): each for each in metrics}) < len(metrics):
+            raise ConfigError("metrics: two have the same name; give {NAME: function}")
+        metrics = by_name
+    if not isinstance(metrics, Mapping):
+        return metrics or {}
+    return {column: NamedMetric(each) if isinstance(each, str) else each for column, each in metrics.items()}
+
+
+def _try_step(module: nn.Module, batch: Batch, call: StepCall) -> dict[str, float]:
+    """Try a step in training and in evaluation, without a trace in the module, and return its numbers."""
+    setting = f"problem.step={measure_name(call.step)}"
+    with restoring(module, call.step), seeded(0):
+        try:
+            with torch.enable_grad():
+                if (loss := batch.loss(train_mode(module))).requires_grad:
+                    torch.autograd.backward(loss)
+            is_trained = any(each.grad is not None for each in module.parameters())
+            with evaluation_mode(module):
+                numbers = numbers_of(batch.forward(module).returned)
+        except Exception as error:  # user code may raise anything
+            reject_named_gpu(lambda: batch.forward(module), f"{setting}: it", "x")
+            reason = error_text(error).partition("\n")[0]
+            text = f"{setting}: fails for a batch of {len(batch)} ({type(error).__name__}: {reason})"
+            if call.to_labels is not None:
+                text += "; it gets converted inputs and labels, and from Dataset.from_items the items as they are"
+            raise ConfigError(text) from error
+    if not is_trained:
+        raise ConfigError(
+            f"{setting}: its loss has no gradient for the model; compute it from the step's first argument"
+        )
+    return numbers

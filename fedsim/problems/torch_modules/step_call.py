@@ -1,0 +1,66 @@
+"""Calls a user's ``step(model, batch)`` in place of the module, and checks what it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from typing_extensions import override
+
+from fedsim.core.errors import ConfigError
+from fedsim.data.batches import Inputs, copied
+from fedsim.problems.torch_modules.calls import Forward, ModuleCall
+
+__all__: list[str] = []
+
+
+class StepResult(NamedTuple):
+    """What a step has returned beside its loss. Missing outputs and targets are None."""
+
+    outputs: Any
+    targets: Any
+    numbers: dict[Any, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepCall(ModuleCall):
+    """The call whose ``Forward.returned`` is a :class:`StepResult`.
+
+    Attributes:
+        step: the user's function.
+        to_labels: returns the labels of a batch, given its targets; None if the only input is the whole batch.
+        has_outputs: whether the step's ``outputs`` stand for those of the module, as for finding its head.
+    """
+
+    step: Callable[[Any, Any], Any]
+    to_labels: Callable[[Tensor], Tensor] | None
+    has_outputs: bool = True
+    own_loss: bool = True
+
+    @override
+    def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
+        if not self.own_loss:
+            raise ConfigError("problem.step: is no loss of outputs, as this method needs; take problem=classification")
+        returned = self.returned(module, inputs, targets)
+        entries = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
+        loss = entries.pop("loss", None)
+        if not isinstance(loss, Tensor):
+            raise TypeError(
+                f"must return the loss as a tensor, or a mapping with it as 'loss', got {type(loss).__name__}"
+            )
+        result = StepResult(entries.pop("outputs", None), entries.pop("targets", None), entries)
+        return Forward(result.outputs if self.has_outputs else None, targets, loss.mean(), result)
+
+    @override
+    def returned(self, module: Any, inputs: Any, targets: Tensor) -> Any:
+        return self.step(module, copied(self._batch(inputs, targets)))
+
+    def _batch(self, inputs: Any, targets: Tensor) -> Any:
+        if self.to_labels is None:
+            return inputs[0]
+        labels = self.to_labels(targets)
+        if not isinstance(inputs, Inputs):
+            return [inputs, labels]
+        return {**inputs.kwargs, "labels": labels} if inputs.kwargs else [*inputs.args, labels]
