@@ -15,6 +15,7 @@ from fedsim.core.introspection import is_fedsim
 from fedsim.core.special_cases import MISREAD_GRAPH
 from fedsim.devices.edges import EdgeFile
 from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip
+from fedsim.problems.supervised import corrected_measures
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
@@ -69,6 +70,8 @@ class OldRun:
             sim.special_cases.add(MISREAD_GRAPH)  # for further resumes, which find the new hash
         if MISREAD_GRAPH in sim.special_cases:
             entries[MISREAD_GRAPH] = True
+        if self.is_before(0, 10):
+            entries |= dict.fromkeys(corrected_measures(sim.problem), True)
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
         known = corrections_since(run)
         for each in known:
