@@ -452,7 +452,7 @@ def test_other_targets_than_classes(form: str) -> None:
     with pytest.raises(ConfigError, match="divides examples by their class, and these have none; take iid, size or na"):
         Dirichlet().split(table, 2, Randomness(0))
     with pytest.raises(ConfigError, match=rf"data: holds .* \(targets={targets}\), but the problem needs a class for"):
-        fedsim.Classification(data).prepare(2, Randomness(0))
+        fedsim.Classification(data, targets="classes").prepare(2, Randomness(0))
 
 
 @pytest.mark.parametrize(

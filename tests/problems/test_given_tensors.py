@@ -16,6 +16,9 @@ import fedsim
 from fedsim import Classification, ConfigError, Dataset, Regression
 from fedsim.configuration.choices import extra_choices
 from fedsim.data.partitions import Dirichlet, Iid, Natural
+from fedsim.pool.ray import RayPool
+from fedsim.runs.grouping.corrections import correction_warnings
+from fedsim.runs.provenance.given_code import _Digest
 
 X = torch.randn(60, 6, generator=torch.Generator().manual_seed(0))
 YES, CLASSES, NUMBERS = X[:, 0] > 0, X[:, :4].argmax(1), X.sum(1)
@@ -258,4 +261,24 @@ def test_nodes_take_the_form_of_the_server(tmp_path, own_choice):
 def test_workers_take_the_form_of_the_driver(cluster, no_task_is_short):
     start = with_sigmoid()
     problems = [problem_of(X, YES[:, None].float(), start, loss=nn.BCELoss()) for _ in range(2)]
-    assert difference(by_fedsim(problems[0]).model, by_fedsim(problems[1], pool=fedsim.RayPool(workers=2)).model) == 0
+    assert difference(by_fedsim(problems[0]).model, by_fedsim(problems[1], pool=RayPool(workers=2)).model) == 0
+
+
+@pytest.mark.parametrize(
+    ("settings", "mark"),
+    [({"loss": broadcast}, "all pairs"), ({"metrics": sk.r2_score}, "y_true"), ({"metrics": sk.max_error}, None)],
+)
+def test_a_run_of_0_9_that_goes_on_corrected_is_marked(settings, mark, tmp_path):
+    stored = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
+    start, manifest = nn.Linear(6, 1), tmp_path / "run/manifest.json"
+    by_fedsim(problem_of(X, NUMBERS, start, "numbers", **settings), rounds=1, **stored)
+    manifest.write_text(manifest.read_text().replace(f'"fedsim": "{fedsim.__version__}"', '"fedsim": "0.9.0"'))
+    run = by_fedsim(problem_of(X, NUMBERS, start, "numbers", **settings), resume=True, allow_changes=True, **stored)
+    assert [mark in each for each in correction_warnings({"own": [run]})] == [True] * bool(mark)
+
+
+def test_a_study_hashes_its_data_set_as_0_9_did():
+    data = columns()
+    expected = _Digest(data).definition()
+    del vars(data)["as_given"]
+    assert _Digest(data).definition() == expected

@@ -92,7 +92,8 @@ def test_undefined_metrics_are_missing() -> None:
 
 
 def test_names_say_which_values_are_better() -> None:
-    assert {name for name in METRICS if not is_rising(name)} == {"perplexity", "mean_absolute_error", "brier_score"}
+    falling = {"perplexity", "mean_absolute_error", "mse", "rmse", "brier_score"}
+    assert {name for name in METRICS if not is_rising(name)} == falling
     assert not is_rising("loss")
 
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 from sklearn import metrics as sk
 from support import interrupted
+from support.plain_loop import warnings_in
 from support.small_federation import CLIENTS, THREE, arrays, problem, simulate, small
 
 import fedsim
@@ -79,7 +80,7 @@ def test_the_entries_of_a_mapping_are_the_columns_of_separate_metrics(kind, capl
     pd.testing.assert_frame_equal(found.metrics, expected.metrics, check_exact=True)
     pd.testing.assert_frame_equal(found.clients, expected.clients, check_exact=True)
     assert found.summary["best"] == expected.summary["best"]
-    assert "problem.metrics" not in caplog.text
+    assert "problem.metrics" not in str(warnings_in(caplog))
 
 
 @pytest.mark.parametrize(
@@ -179,12 +180,22 @@ def test_values_of_the_examples_are_averaged_silently(metric, caplog):
     assert "problem.metrics" not in caplog.text
 
 
+@pytest.mark.parametrize("examples", [60, 4])
+@pytest.mark.parametrize(
+    "metric",
+    [confusion, lambda outputs, targets: outputs[targets > 0], lambda outputs, _: torch.cdist(outputs, outputs)],
+    ids=["classes", "some examples", "pairs"],
+)
+def test_a_matrix_that_is_not_of_the_examples_is_averaged_with_one_warning(metric, examples, caplog):
+    made = prepared({"own": metric}, examples, validation=0)
+    expected = np.asarray(metric(made.module_at(made.initial())(made.test_x).detach(), made.test_y)).mean()
+    assert made.evaluate(made.initial())["own"] == pytest.approx(expected, abs=1e-6)
+    assert caplog.text.count("'own' is a matrix") == 1
+
+
 @pytest.mark.parametrize(
     ("metric", "examples", "said"),
     [
-        (confusion, 60, r"'own' is a matrix \[4, 4\]"),
-        (confusion, 4, r"'own' is a matrix \[4, 4\]"),
-        (lambda *pair: {"cells": confusion(*pair)}, 60, "'cells' is a matrix"),
         (lambda *_: (0.2, 0.9), 60, "'own' is a tuple of 2 values"),
         (lambda *_: (0.2, 0.9), 2, "'own' is a tuple of 2 values"),
         (lambda *_: (np.ones(3), np.ones(2), None), 60, "'own' is a tuple of 3 values"),

@@ -18,6 +18,8 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import extra_choices
 from fedsim.configuration.compose import compose_run
 from fedsim.data.partitions import Dirichlet, Natural
+from fedsim.pool.ray import RayPool
+from fedsim.runs import main_metric
 
 X = torch.randn(TRAIN + 150, 6, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -129,7 +131,10 @@ def test_labels_beside_the_items_serve_the_partition():
 
 
 def test_the_target_follows_the_loss_unless_metrics_names_a_number():
-    assert StepProblem(PAIRS, nn.Linear(6, 2), step=classify).target_metric == ("val_loss", "below")
+    problem = StepProblem(PAIRS, nn.Linear(6, 2), step=classify)
+    metrics = by_fedsim(problem).metrics
+    assert problem.target_metric == ("val_loss", "below")
+    assert metrics[main_metric(metrics)].tolist() == metrics["loss"].tolist()
     problem = StepProblem(
         PAIRS, nn.Linear(6, 2), step=classify, metrics=["hits", "accuracy"], better={"hits": "larger"}
     )
@@ -226,7 +231,7 @@ def test_a_resumed_run_ends_with_the_same_bits(tmp_path):
 
 
 def test_workers_give_the_same_bits(cluster, no_task_is_short):
-    there, here = vae_run(pool=fedsim.RayPool(workers=2)), vae_run()
+    there, here = vae_run(pool=RayPool(workers=2)), vae_run()
     assert difference(there.model, here.model) == 0
     assert there.metrics["error"].tolist() == here.metrics["error"].tolist()
 
@@ -244,6 +249,8 @@ def test_nodes_with_their_own_items_report_the_numbers_of_the_step(tmp_path, own
 @pytest.mark.slow
 def test_a_study_tunes_by_the_loss(tmp_path):
     settings = {"problem": "step", "problem.step": own_step.step, "model": own_step.Vae, "data": own_step.data()}
-    settings |= {"partition": "iid", "clients": 3, "cohort": 3, "rounds": 3}
-    study = {"settings": settings, "seeds": 2, "methods": {"FedAvg": {"grid": {"local.lr": [1e-5, 0.05]}}}}
-    assert fedsim.compare(study, out=tmp_path / "study").chosen["FedAvg"] == {"local.lr": 0.05}
+    settings |= {"partition": "iid", "clients": 3, "cohort": 3}
+    study = {"settings": settings, "seeds": [0], "methods": {"FedAvg": {"grid": {"local.lr": [1e-5, 0.05]}}}}
+    assert fedsim.compare(study | {"budget": {"rounds": 3}}, out=tmp_path / "study").chosen["FedAvg"] == {
+        "local.lr": 0.05
+    }

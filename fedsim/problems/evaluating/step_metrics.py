@@ -27,6 +27,10 @@ from fedsim.problems.torch_modules.step_call import StepResult
 
 __all__: list[str] = []
 
+TOTAL = "loss_total"
+"""The loss once more, before the step's other numbers if there are no ``metrics``. Reports and studies follow the first
+column after ``loss``, which would otherwise be one of its terms."""
+
 
 class StepEvaluator(Evaluator):
     """Its measures get a :class:`StepResult` in place of outputs."""
@@ -37,10 +41,12 @@ class StepEvaluator(Evaluator):
 
     @override
     def _to_measure(self, forward: Forward) -> Forward:
-        result = forward.returned._replace(numbers=numbers_of(forward.returned))
-        for name in sorted(result.numbers.keys() - self.given_measures.keys()):
+        numbers = numbers_of(forward.returned)
+        for name in sorted(numbers.keys() - self.given_measures.keys()):
             warn_once(f"problem.step: '{name}' is not recorded; return it for every batch")
-        return forward._replace(outputs=result)
+        return forward._replace(
+            outputs=forward.returned._replace(numbers={TOTAL: float(as_numbers(forward.loss))} | numbers)
+        )
 
     @override
     def try_metrics(self, metrics: dict[str, Measure], choose: ChooseForm) -> dict[str, list[str]]:
@@ -116,7 +122,8 @@ def step_measures(
     wanted: Mapping[str, Measure], numbers: Mapping[str, float], single_output: str
 ) -> dict[str, Measure]:
     """Return the ``wanted`` metrics, which may name numbers of the step, followed by its other numbers."""
-    of_step: dict[str, Measure] = {name: _Number(name, partial(_number, name)) for name in numbers}
+    names = [TOTAL, *numbers] if numbers and not wanted else numbers
+    of_step: dict[str, Measure] = {name: _Number(name, partial(_number, name)) for name in names}
     measures: dict[str, Measure] = {}
     for column, metric in wanted.items():
         function = metric.function

@@ -359,10 +359,15 @@ def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collecti
             repeated = joined([*pieces, [each[:1] for each in pieces[0]]])
             with suppress(Exception):  # a metric that takes only these examples, such as one with a weight for each
                 again = values_by_column(name, metric.precisely(*repeated))
-                of_examples = {column for column in of_examples if has_length(again[column], count + 1)}
+                of_examples = {column for column in of_examples if _has_one_more(again[column], values[column])}
         for column, value in values.items():
             number_of(column, value, column in of_examples)
     return list(values)
+
+
+def _has_one_more(value: Any, before: Any) -> bool:
+    """Whether a metric's value has gained one row, and no column, as that of pairs of examples would."""
+    return len(value) == len(before) + 1 and np.shape(value[:1]) == np.shape(before[:1])
 
 
 def _group_means(values: NDArray[Any], weights: NDArray[Any], groups: NDArray[Any]) -> NDArray[Any]:

@@ -24,13 +24,16 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
+from fedsim.core.introspection import attributes_of, global_names, is_fedsim, is_user_code, is_users
 from fedsim.core.snapshot import has_source, read_source
 from fedsim.runs.provenance.imported_files import file_name, imported_files
 from fedsim.runs.provenance.stored_files import CodeVersion
 
 _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
 """Attributes of classes that do not change what they compute, or that Python adds when they are used."""
+
+_LATER_FIELDS = {"as_given", "has_random_transform"}
+"""Attributes that fedsim's data sets have gained since 0.9.0. With them, an upgrade would repeat a study's runs."""
 
 
 class Definition(NamedTuple):
@@ -247,6 +250,8 @@ def _data_of(value: Any) -> tuple[Any, ...]:
     if type(value).__module__.partition(".")[0] in ("logging", "typing", "builtins"):
         return type(value).__name__, getattr(value, "__name__", None)
     attributes = dict(sorted(attributes_of(value).items()))  # the order of slots differs between processes
+    if is_fedsim(type(value).__module__):
+        attributes = {name: each for name, each in attributes.items() if name not in _LATER_FIELDS}
     with contextlib.suppress(Exception):  # objects that are written in C; those without a pickle are rejected later
         return type(value), attributes or value.__reduce_ex__(2)[1:3]
     return (type(value),)
