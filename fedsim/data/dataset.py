@@ -174,9 +174,10 @@ class Dataset:
             if len(x) != len(y):
                 raise ConfigError(f"{self.name}: {part}_x holds {len(x)} examples, {part}_y {len(y)} labels")
             if self.classes is not None and len(outside := kind.outside(y, self.classes)):
+                gaps = "" if kind.padding is None else f", and {kind.padding} for a position that is ignored"
                 raise ConfigError(
                     f"{self.name}: {part}_y has {len(outside)} labels out of range, the first is {int(outside[0])}; "
-                    f"allowed: 0 to {self.classes - 1}"
+                    f"allowed: 0 to {self.classes - 1}{gaps}"
                 )
             if self.as_given is None:
                 object.__setattr__(self, "as_given", AsGiven.of(example_shape(self.train_x), self.train_y))
@@ -343,7 +344,8 @@ class Dataset:
         """Create a lazy data set, whose examples are read when their batch is due.
 
         All examples are read once here, without being kept, for their labels and their hash. Random transformations
-        are allowed, if they use the global generators of torch, NumPy or Python.
+        are allowed, if they use the global generators of torch, NumPy or Python, or are the data set's ``transform``
+        of MONAI or Albumentations.
 
         Args:
             train: examples for training: an object with ``len()`` and an example at each position, such as a list or a

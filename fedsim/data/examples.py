@@ -27,6 +27,9 @@ from fedsim.data.transform_seeds import seed_transforms, seedable
 Collate = Callable[[list[Any]], Any]
 """Joins a list of examples to a batch: a mapping, or a tuple of inputs and targets."""
 
+OR_ITEMS = "fedsim.StepProblem takes any items, by Dataset.from_items"
+"""The end of a message about examples that cannot be divided into inputs and a label."""
+
 READ_TWICE = 16
 """Number of examples that are read a second time, to detect random transformations."""
 
@@ -111,7 +114,7 @@ class Examples:
             else:  # collate may sort the batch, so its labels count
                 targets = self.as_targets(raw)
             if len(targets) != len(positions):
-                raise ConfigError(f"collate must return one target for each of {len(positions)} examples")
+                raise ConfigError(f"collate must return one target for each of {len(positions)} examples; {OR_ITEMS}")
         values = (*inputs.args, *inputs.kwargs.values())
         if self.moments is not None:
             values = (rescaled(values[0], None, self.moments),)
@@ -169,7 +172,9 @@ class Examples:
     def as_targets(self, raw: Any) -> Tensor:
         """Check the labels of a batch, and convert them to targets."""
         if raw is None:
-            raise ConfigError("an example has no label; give pairs (x, y), mappings with a key label, or collate")
+            raise ConfigError(
+                f"an example has no label; give pairs (x, y), mappings with a key label, or collate; {OR_ITEMS}"
+            )
         kind = target_kind(self.targets)
         targets = kind.of_batch(raw, self.classes, self.label_names)
         outside = kind.outside(targets, self.classes)

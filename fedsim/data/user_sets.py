@@ -12,7 +12,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets
-from fedsim.data.examples import first_sha256, is_indexable, transform_is_random, unreadable_example
+from fedsim.data.examples import OR_ITEMS, first_sha256, is_indexable, transform_is_random, unreadable_example
 from fedsim.data.transform_seeds import seed_transforms
 
 if TYPE_CHECKING:
@@ -157,10 +157,12 @@ def _example(item: Any) -> tuple[Any, Any]:
     """Return the input and the label of one example, a pair or a mapping with a key of ``LABEL_COLUMNS``."""
     inputs, label = inputs_and_target(item)
     if label is None and isinstance(item, Mapping):
-        raise ConfigError(f"an example has the parts {', '.join(map(str, item))}; give arrays (x, y) of two of them")
+        raise ConfigError(
+            f"an example has the parts {', '.join(map(str, item))}; give arrays (x, y) of two of them; {OR_ITEMS}"
+        )
     if label is None:
         size = f" of {len(item)}" if isinstance(item, (tuple, list)) else ""
-        raise ConfigError(f"an example must be a pair (x, y), is a {type(item).__name__}{size}")
+        raise ConfigError(f"an example must be a pair (x, y), is a {type(item).__name__}{size}; {OR_ITEMS}")
     values = [*inputs.args, *inputs.kwargs.values()]
     if len(values) == 1:
         return np.asarray(values[0]), np.asarray(label)

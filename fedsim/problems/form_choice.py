@@ -118,6 +118,8 @@ class FormChoice:
             self.has_corrected = True
             return given
         if not all(map(_Attempt.agrees, in_ours, in_hers)):
+            if given.values:
+                ours += f" with the values 0 to {len(given.values) - 1}"
             self.doubts.append(
                 f"{trial.setting}: gets {ours}, and has another value for {hers}, as they were given; if it is written "
                 "for these, take fedsim.StepProblem"

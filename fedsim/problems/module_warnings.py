@@ -35,7 +35,7 @@ def warn_of_training_step(module: nn.Module) -> None:
 
 def warn_of_sigmoid(module: nn.Module, batch: Batch, loss: str) -> None:
     """Warn if a loss of logits gets the results of a sigmoid."""
-    if loss in LOSSES_OF_LOGITS and ends_in_sigmoid(module, batch):
+    if loss in LOSSES_OF_LOGITS and _ends_in_sigmoid(module, batch):
         warn_once(
             f"model: {type(module).__name__} ends in a sigmoid, but problem.loss={loss} and the metrics take logits; "
             "remove the sigmoid, or for labels of 0 and 1 take loss=nn.BCELoss() "
@@ -43,7 +43,7 @@ def warn_of_sigmoid(module: nn.Module, batch: Batch, loss: str) -> None:
         )
 
 
-def ends_in_sigmoid(module: nn.Module, batch: Batch) -> bool:
+def _ends_in_sigmoid(module: nn.Module, batch: Batch) -> bool:
     """Return whether the last operation that has changed the values of a module's outputs is a sigmoid."""
     node: Any = None
     # No gradient is computed, so the graph need not keep the activations.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -30,7 +31,6 @@ from fedsim.problems.form_choice import FormChoice
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import restoring
 from fedsim.problems.module_preparation import TriedModule
-from fedsim.problems.module_warnings import ends_in_sigmoid
 from fedsim.problems.scoring.measures import Measure, measure_name
 from fedsim.problems.scoring.metrics import metrics_of
 from fedsim.problems.supervised import Supervised
@@ -40,6 +40,9 @@ from fedsim.problems.torch_modules.modules import evaluation_mode, train_mode
 from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 from fedsim.problems.torch_modules.step_call import StepCall
 from fedsim.problems.torch_modules.trial_batch import floating_dtype
+
+SIGN_TRIALS = 20
+"""With random signs of the weights, a logit is negative in about every second trial."""
 
 
 class StepProblem(Supervised):
@@ -128,8 +131,11 @@ class StepProblem(Supervised):
         numbers = _try_step(module, batch, call)
         check = partial(check_module, module, inputs, None, replace(call, has_outputs=False), targets, are_rows=False)
         effects = check()._replace(draws=True)  # a step may draw on a branch that the trial has not taken
-        single_output = "probability" if self.metrics and ends_in_sigmoid(module, batch) else "logit"
-        self._metrics = step_measures(metrics_of(_as_functions(self.metrics)), numbers, single_output)
+        functions, has_probabilities = _as_functions(self.metrics), False
+        if any(isinstance(each, NamedMetric) and each.is_of_classes for each in functions.values()):
+            has_probabilities = _stays_in_unit_range(module, batch, call)
+            forms.remarks.append(f"the step's outputs are read as {'probabilities' if has_probabilities else 'logits'}")
+        self._metrics = step_measures(metrics_of(functions), numbers, has_probabilities)
         return TriedModule(call, (inputs, targets), loss, effects, check)
 
     @override
@@ -210,3 +216,17 @@ def _try_step(module: nn.Module, batch: Batch, call: StepCall) -> dict[str, floa
             f"{setting}: its loss has no gradient for the model; compute it from the step's first argument"
         )
     return numbers
+
+
+def _stays_in_unit_range(module: nn.Module, batch: Batch, call: StepCall) -> bool:
+    """Return whether a step's outputs are in 0 to 1, also with other weights. The logits of a new model often are."""
+    with restoring(module, call.step), evaluation_mode(module):
+        for _ in range(SIGN_TRIALS):
+            with suppress(Exception):  # the step may need a weight to be positive
+                outputs = batch.outputs(module)
+                if outputs.min() < 0 or outputs.max() > 1:
+                    return False
+            for each in module.parameters():
+                if each.requires_grad:
+                    each.data = each.data * torch.randn_like(each).sign()
+    return True

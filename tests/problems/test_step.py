@@ -101,6 +101,41 @@ def test_numbers_are_means_over_examples_and_metrics_get_all_outputs(is_converte
     assert row.tolist() == pytest.approx([float(whole["loss"]), float(whole["top"]), auc, auc, accuracy], abs=1e-5)
 
 
+@pytest.mark.parametrize("shown", [lambda out: out.softmax(1), lambda out: out.softmax(1)[:, 1].detach(), torch.diff])
+def test_named_metrics_tell_probabilities_from_small_logits(shown):
+    def step(model, batch):
+        return classify(model, batch) | {"outputs": shown(model(batch[0]))}
+
+    model, names = nn.Linear(6, 2), ["accuracy", "brier_score"]
+    model.load_state_dict({"weight": torch.zeros(2, 6), "bias": torch.tensor([0.1, 0.3])})
+    row = by_fedsim(problem_of(PAIRS, model, step, metrics=names)).metrics.iloc[-1]
+    yes = by_loop(model, PAIRS, lambda *both: classify(*both)["loss"])(X[TRAIN:]).softmax(1)[:, 1]
+    expected = sk.accuracy_score(Y[TRAIN:], yes > 0.5), sk.brier_score_loss(Y[TRAIN:], yes)
+    assert row[names].tolist() == pytest.approx(expected, abs=1e-6)
+
+
+@pytest.mark.parametrize("ignored", [-100, 255])
+def test_targets_without_an_output_are_left_out(ignored, caplog):
+    def step(model, batch):
+        return classify(model, batch) | {"targets": batch[1].masked_fill(batch[0][:, 1] > 0, ignored)}
+
+    model, kept = nn.Linear(6, 2), X[TRAIN:, 1] <= 0
+    run = by_fedsim(problem_of(PAIRS, model, step, metrics="accuracy"))
+    model.load_state_dict(run.model)
+    assert run.metrics["accuracy"].iloc[-1] == sk.accuracy_score(Y[TRAIN:][kept], model(X[TRAIN:][kept]).argmax(1))
+    assert len(warnings_in(caplog)) == (ignored == 255)
+
+
+def test_one_hot_targets_and_a_matrix_among_the_numbers_get_warnings(caplog):
+    def step(model, batch):
+        return classify(model, batch) | {"targets": functional.one_hot(batch[1], 2), "logits": model(batch[0])}
+
+    by_fedsim(problem_of(PAIRS, nn.Linear(6, 2), step, metrics="accuracy"))
+    matrix, one_hot = warnings_in(caplog)
+    assert "'logits' is a matrix" in matrix
+    assert "targets.argmax(1)" in one_hot
+
+
 def test_items_are_not_converted():
     def step(model, batch):
         assert (batch["image"].dtype, batch["image"].shape[1:]) == (torch.uint8, (5, 2, 3))
@@ -166,7 +201,8 @@ OUTER = nn.Linear(6, 2)
         (lambda model, batch: 1.0, {}, "must return the loss as a tensor"),
         (lambda model, batch: classify(OUTER, batch), {}, "no gradient for the model"),
         (lambda *both: classify(*both) | {"note": "text"}, {}, "'note' is a str, must be a number"),
-        (lambda *both: classify(*both) | {"round": 1}, {}, "name of another column"),
+        (lambda *both: classify(*both) | {"train_loss": 1}, {}, "name of another column"),
+        (lambda model, batch: model(batch[0])[:, :1] - batch[1], {}, r"its loss is \[4, 4\]"),
         (lambda *both: classify(*both)["loss"], {"metrics": "auc"}, "needs the tensors 'outputs' and 'targets'"),
         (
             lambda *both: classify(*both)["loss"],

@@ -15,10 +15,11 @@ from typing_extensions import override
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.data.labels import IGNORED
 from fedsim.problems.evaluating.measuring import ChooseForm, Evaluator, Forwards
 from fedsim.problems.scoring.entities import ENTITY_F1
 from fedsim.problems.scoring.given_form import GivenForm
-from fedsim.problems.scoring.measures import Measure, label_counts
+from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.scoring.metric_values import as_numbers, values_by_column
 from fedsim.problems.scoring.metrics import METRICS
 from fedsim.problems.scoring.predictions import Predictions
@@ -50,7 +51,7 @@ class StepEvaluator(Evaluator):
 
     @override
     def try_metrics(self, metrics: dict[str, Measure], choose: ChooseForm) -> dict[str, list[str]]:
-        return super().try_metrics(metrics, lambda _, metric, *__: metric)  # the step has chosen the tensors
+        return super().try_metrics(metrics, _unchanged)
 
 
 @dataclass(frozen=True)
@@ -58,28 +59,52 @@ class NamedMetric:
     """One of fedsim's metrics, as a function of a step's outputs and targets. Their shapes show their kind."""
 
     name: str
-    single_output: str = "logit"
+    has_probabilities: bool = False
+
+    @property
+    def is_of_classes(self) -> bool:
+        """Whether the name is that of a metric of classes or labels."""
+        return self.name in METRICS and "classes" in METRICS[self.name].target_kinds
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Any:
         """Return the value for all examples."""
         metric = METRICS[self.name]
         if not outputs.is_floating_point():
-            raise ConfigError("needs the logits or predicted numbers as outputs, not classes")
-        if "classes" not in metric.target_kinds:
+            raise ConfigError("needs logits, probabilities or predicted numbers as outputs, not classes")
+        if not self.is_of_classes:
             return metric(outputs.reshape(len(outputs), -1), targets.reshape(len(targets), -1))
         if not targets.long().to(targets).equal(targets):
             raise ConfigError("needs classes as targets, not fractions")
-        targets = targets.squeeze(1) if targets.ndim > 1 else targets
-        is_single = outputs.numel() == targets.numel()
-        if is_single and not targets.bool().to(targets).equal(targets):
+        if targets.ndim > 1:
+            targets = targets.squeeze(1)
+        convert = self._of_yes_or_no if outputs.numel() == targets.numel() else self._of_classes
+        value = metric(*convert(outputs, targets.long()))
+        return value.double().mean() if metric.by_example else value
+
+    def _of_yes_or_no(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        if targets.min() < 0 or targets.max() > 1:
             raise ConfigError("needs targets of 0 and 1 for outputs of the same shape")
-        targets = targets.bool() if is_single and targets.ndim > 1 else targets.long()
+        if targets.ndim > 1:
+            targets = targets.bool()
+        return Predictions("probability" if self.has_probabilities else "logit").logits(outputs, targets), targets
+
+    def _of_classes(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         is_first = outputs.shape[2:] == targets.shape[1:] and (targets.ndim > 2 or outputs.shape[:-1] != targets.shape)
-        value = metric(Predictions(self.single_output, 2, is_first).logits(outputs, targets), targets)
-        if not metric.by_example:
-            return value
-        counts = label_counts(targets)
-        return (value.double() * counts).sum() / counts.sum()
+        logits = Predictions(classes_first=is_first).logits(outputs, targets)
+        if self.has_probabilities:
+            logits = logits.double().log()
+        is_class = (targets >= 0) & (targets < logits.shape[-1])
+        for label in set(torch.unique(targets[~is_class]).tolist()) - {IGNORED}:
+            warn_once(f"problem.metrics: the target {label} has no output, so it is left out; return {IGNORED} for it")
+        return logits[is_class], targets[is_class]
+
+
+def _unchanged(_: str, metric: Measure, outputs: Tensor, targets: Tensor, __: bool) -> Measure:
+    """Return a metric as it is, because the step has chosen its tensors. Warn if they may be misread."""
+    is_one_hot = targets.squeeze(-1).ndim == 2 and targets.shape == outputs.shape and bool((targets.sum(1) == 1).all())
+    if is_one_hot and isinstance(metric.function, NamedMetric) and metric.function.is_of_classes:
+        warn_once("problem.metrics: one-hot targets count as several labels; for classes, return targets.argmax(1)")
+    return metric
 
 
 class _Number(Measure):
@@ -110,16 +135,19 @@ class _OfOutputs(Measure):
 def numbers_of(result: StepResult) -> dict[str, float]:
     """Return the further entries of a step's mapping by column: a number, or the mean of one for each example."""
     numbers = {}
-    for column, value in values_by_column("step", result.numbers).items():
+    for column, value in values_by_column("step", result.numbers, ("train_loss", "epsilon", "consensus")).items():
         try:
-            numbers[column] = float(as_numbers(value).mean())
+            values = as_numbers(value)
         except (TypeError, ValueError):
             raise ConfigError(f"its entry '{column}' is a {type(value).__name__}, must be a number") from None
+        if values.squeeze().ndim > 1:
+            warn_once(f"problem.step: '{column}' is a matrix, of which the mean is recorded; metrics get 'outputs'")
+        numbers[column] = float(values.mean())
     return numbers
 
 
 def step_measures(
-    wanted: Mapping[str, Measure], numbers: Mapping[str, float], single_output: str
+    wanted: Mapping[str, Measure], numbers: Mapping[str, float], has_probabilities: bool
 ) -> dict[str, Measure]:
     """Return the ``wanted`` metrics, which may name numbers of the step, followed by its other numbers."""
     names = [TOTAL, *numbers] if numbers and not wanted else numbers
@@ -132,7 +160,7 @@ def step_measures(
                 measures[column] = of_step[function.name]
                 continue
             check_choice("problem.metrics", function.name, [*of_step, *sorted(METRICS.keys() - {ENTITY_F1})])
-            function = replace(function, single_output=single_output)
+            function = replace(function, has_probabilities=has_probabilities)
         if column in of_step:
             raise ConfigError(f"problem.metrics={column}: the step returns a number of this name; rename one")
         measures[column] = _OfOutputs(column, function, by_example=False).changed(labels_first=metric.labels_first)

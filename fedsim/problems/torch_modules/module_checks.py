@@ -139,7 +139,10 @@ def _check_outputs(outputs: Any, name: str, n: int, shape: tuple[int, ...] | Non
     if output_shape[:1] != (n,) or is_wrong:
         result = list(output_shape) if isinstance(outputs, Tensor) else type(outputs).__name__
         wanted = str([n, *shape]) if shape is not None else f"[{n}, ...]"
-        raise TrialError(f"model: {name} must make outputs {wanted} of {n} examples, got {result}")
+        text = f"model: {name} must make outputs {wanted} of {n} examples, got {result}"
+        if shape == (2,) and output_shape in ((n,), (n, 1)):
+            text += "; one output for two classes needs problem.loss=binary, or after a sigmoid loss=nn.BCELoss()"
+        raise TrialError(text)
     if not outputs.is_floating_point():
         dtype = str(outputs.dtype).removeprefix("torch.")
         raise TrialError(f"model: {name} must make outputs of floats, got {dtype}")

@@ -50,6 +50,8 @@ class StepCall(ModuleCall):
             raise TypeError(
                 f"must return the loss as a tensor, or a mapping with it as 'loss', got {type(loss).__name__}"
             )
+        if loss.squeeze().ndim > 1:
+            raise ValueError(f"its loss is {list(loss.shape)}, must be one number, or one for each example")
         result = StepResult(entries.pop("outputs", None), entries.pop("targets", None), entries)
         return Forward(result.outputs if self.has_outputs else None, targets, loss.mean(), result)
 
