@@ -10,9 +10,11 @@ import contextlib
 import logging
 import os
 import secrets
+import signal
 import socket
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from importlib import import_module
@@ -22,6 +24,7 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.process import cores, usable_memory
+from fedsim.core.process.signals import submitit_handles_sigterm
 from fedsim.pool.job import job_address
 
 CONNECT_SECONDS = 5.0
@@ -140,11 +143,26 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         # They do not if the job seems to have a working folder of its own.
         job._runtime_env_has_working_dir = lambda: True
         try:
-            ray.init(**settings, job_config=job)
+            with _outlasting_sigterm():
+                ray.init(**settings, job_config=job)
         except Exception as error:  # all exceptions, because Ray also raises the class Exception itself
             what = "no Ray can be started here" if address is None else f"no Ray can be joined at address={address}"
             raise ConfigError(f"pool=ray: {what} ({error_text(error)})") from None
         return stack.pop_all()
+
+
+@contextlib.contextmanager
+def _outlasting_sigterm() -> Iterator[None]:
+    """Context for the start of Ray, after which a job of submitit still survives the SIGTERM of a preemption.
+
+    Ray replaces submitit's handler. Slurm also signals Ray's processes, which inherit that the signal is blocked.
+    """
+    with ExitStack() as stack:
+        if submitit_handles_sigterm() and threading.current_thread() is threading.main_thread():
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+            stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        yield
 
 
 def _check_is_node(address: str, head: str) -> None:

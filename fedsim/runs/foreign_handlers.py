@@ -5,10 +5,11 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
+from functools import partial, update_wrapper
 from types import FrameType
 from typing import Any
 
-from fedsim.core.process.signals import WARNING_SIGNALS
+from fedsim.core.process.signals import WARNING_SIGNALS, submitit_handles_sigterm
 
 __all__: list[str] = []
 
@@ -39,12 +40,16 @@ class ForeignHandlers:
     def __enter__(self) -> ForeignHandlers:
         if threading.current_thread() is threading.main_thread():
             handled = [each for each in WARNING_SIGNALS if callable(signal.getsignal(each))]
-            self._handlers = {each: signal.signal(each, self._receive) for each in handled}
+            if submitit_handles_sigterm():
+                handled.append(signal.SIGTERM)
+            self._handlers = {each: signal.getsignal(each) for each in handled}
+            for number, handler in self._handlers.items():  # as wrappers, so that submitit's is still recognised
+                signal.signal(number, update_wrapper(partial(self._receive), handler))
         return self
 
     def __exit__(self, *_: object) -> None:
         for number, handler in self._handlers.items():
-            if signal.getsignal(number) == self._receive:  # a handler may have replaced itself
+            if getattr(signal.getsignal(number), "__wrapped__", None) is handler:  # a handler may have replaced itself
                 signal.signal(number, handler)
         if self.error is None:
             self.call()

@@ -360,6 +360,15 @@ class MemberRunner:
         is_search = hydra.runtime.choices["hydra/sweeper"] not in GRID_SWEEPERS
         return self.run(resolved(config), choice_names(hydra), path, observer, is_search)
 
+    def has_completed(self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path) -> bool:
+        """Return whether :meth:`run` would keep the run in ``path`` as it is."""
+        try:
+            assembly = Assembly({**values, "out": str(path)}, choices)
+            self.readings.choose(assembly, path)
+            return next_action(assembly, path, self.allow_changes) is Action.SKIP
+        except ConfigError:  # the run's own job reports it, and the other runs go on
+            return False
+
     @run_warnings()
     def run(
         self, values: Mapping[str, Any], choices: Mapping[str, str], path: Path, observer: Observer | None = None,

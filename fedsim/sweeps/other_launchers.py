@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +20,14 @@ from omegaconf import DictConfig, open_dict
 from typing_extensions import override
 
 from fedsim.configuration.hydra_versions import plugin_choice
+from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import FedsimError, Interrupted, error_text
 from fedsim.core.files import shown
-from fedsim.runs import print_warning
+from fedsim.runs import is_complete, print_warning
 from fedsim.runs.foreign_handlers import ForeignHandlers
 from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.launcher import ProcessLauncher
-from fedsim.sweeps.members import MemberRunner, Outcome, run_folder
+from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Outcome, run_folder
 from fedsim.sweeps.naming import subdir
 from fedsim.sweeps.stops import Stop, StoppedError
 
@@ -116,19 +118,39 @@ class OtherLauncher(Launcher):
         return results
 
     def _results(self, job_overrides: Sequence[Sequence[str]], first_number: int) -> Sequence[JobReturn]:
-        with _results_of_lost_jobs(self._launcher):
+        if not type(self._launcher).__module__.startswith("hydra_plugins.hydra_submitit_launcher"):
             return self._launcher.launch(job_overrides, initial_job_idx=first_number)
+        stored = [self._stored_result(each, number) for number, each in enumerate(job_overrides, first_number)]
+        with _results_of_lost_jobs(), _submitting_only([each is None for each in stored]):
+            new = iter(self._launcher.launch(job_overrides, initial_job_idx=first_number))
+        return [each or next(new) for each in stored]
+
+    def _stored_result(self, overrides: Sequence[str], number: int) -> JobReturn | None:
+        """Return the result of a complete run, whose job would only wait in the queue; None for other runs."""
+        if not self._folder.exists():
+            return None
+        config, path = self._config_and_folder(overrides, number)
+        run = resolved(config), choice_names(config.hydra), path
+        if not (is_complete(path) and self._runner.has_completed(*run)):
+            return None
+        score = None
+        if plugin_choice(config, "sweeper") not in GRID_SWEEPERS:
+            score = self._runner.run(*run, is_search=True)
+        return _returned(JobStatus.COMPLETED, score)
+
+    def _config_and_folder(self, overrides: Sequence[str], number: int) -> tuple[DictConfig, Path]:
+        config = self._loader.load_sweep_config(self._config, list(overrides))
+        with open_dict(hydra := config.hydra):
+            hydra.job.num, hydra.job.id = number, str(number)
+        return config, run_folder(self._folder / subdir(config), hydra, config.overwrite)
 
     def _folder_and_pool(self, result: JobReturn, overrides: Sequence[str], number: int) -> tuple[Path, str]:
-        """Return the folder of a run and its choice of the pool. Only a lost job has not returned its settings."""
-        if result.cfg is not None and result.hydra_cfg is not None:
-            config, hydra = result.cfg, result.hydra_cfg.hydra
-            name = os.path.relpath(hydra.runtime.output_dir, self._folder)
-        else:
-            config = self._loader.load_sweep_config(self._config, list(overrides))
-            with open_dict(hydra := config.hydra):
-                hydra.job.num, hydra.job.id = number, str(number)
-            name = subdir(config)
+        """Return the folder of a run and its choice of the pool. A lost or skipped job has returned no settings."""
+        if result.cfg is None or result.hydra_cfg is None:
+            config, path = self._config_and_folder(overrides, number)
+            return path, config.hydra.runtime.choices["pool"]
+        config, hydra = result.cfg, result.hydra_cfg.hydra
+        name = os.path.relpath(hydra.runtime.output_dir, self._folder)
         return run_folder(self._folder / name, hydra, config.overwrite), hydra.runtime.choices["pool"]
 
 
@@ -162,13 +184,28 @@ def wrapping_launchers() -> contextlib.AbstractContextManager[None]:
     return _replaced(Plugins.instance(), "instantiate_launcher", instantiate)
 
 
-def _results_of_lost_jobs(launcher: Launcher) -> contextlib.AbstractContextManager[None]:
+def _submitting_only(needed: Sequence[bool]) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which submitit submits only the needed jobs of an array.
+
+    With a shorter list, Hydra's plugin would give them other numbers, and a seed or a folder may use ``hydra.job.num``.
+    """
+    import submitit
+
+    original = submitit.Executor.map_array
+
+    def map_array(executor: Any, function: Any, *arguments: Any) -> list[Any]:
+        if not any(needed):  # submitit would warn
+            return []
+        return original(executor, function, *(compress(each, needed) for each in arguments))
+
+    return _replaced(submitit.Executor, "map_array", map_array)
+
+
+def _results_of_lost_jobs() -> contextlib.AbstractContextManager[None]:
     """Return a context in which a job of submitit that ends without a result returns a failed one.
 
     Hydra's plugin would raise an error with the job's whole log, and neither wait for the other jobs nor return theirs.
     """
-    if not type(launcher).__module__.startswith("hydra_plugins.hydra_submitit_launcher"):
-        return contextlib.nullcontext()
     import submitit
     from submitit.core.utils import UncompletedJobError
 

@@ -10,6 +10,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support import hashes
@@ -18,6 +19,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted
 from fedsim.runs.loading import IDENTITY_FILE
+from fedsim.strategies.fedavg import FedAvg
 
 DISTURBED = """
 import errno, os, signal, time
@@ -181,9 +183,111 @@ def test_a_killed_job_is_repeated_and_a_cancelled_one_is_one_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("submitit.Job._results_timeout_s", 1)  # it waits 15 s for the result of a lost job
-    happen(KILL, TERMINATE)
+    happen(KILL, "signal.raise_signal(signal.SIGINT)")  # as submitit cancels a local job
     assert main(["run", "-m", *SWEEP, "local.lr=0.1", SUBMITIT]) == 1
     error = capsys.readouterr().err
     assert "tried once more" in error
     assert "stopped (a signal to the job); to continue, run the same command again" in error.splitlines()[-1]
     assert "Traceback" not in error
+
+
+@pytest.fixture
+def submitit_handler(signals: None) -> Any:
+    """Handle SIGTERM as a job of submitit does."""
+    from submitit.core.job_environment import SignalHandler
+
+    handler = SignalHandler(None, None, None).bypass
+    signal.signal(signal.SIGTERM, handler)
+    return handler
+
+
+def test_sigterm_saves_the_run_of_a_submitit_job_which_goes_on(submitit_handler: Any) -> None:
+    saved = {}
+
+    def preempt(sim: Any) -> None:
+        if sim.round == 2 and 2 not in saved:
+            signal.raise_signal(signal.SIGTERM)
+        saved[sim.round] = any(Path("run").glob("checkpoint/checkpoint-*"))
+
+    run = fedsim.simulate(FedAvg(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=4), out="run", observer=preempt)
+    assert (saved[1], saved[3], run.finished) == (False, True, True)
+    assert signal.getsignal(signal.SIGTERM) == submitit_handler
+
+
+@pytest.mark.usefixtures("submitit_handler")
+def test_sigterm_stops_a_sweep_with_any_other_handler_than_submitits() -> None:
+    happen(TERMINATE, TERMINATE)
+    assert main(["run", "-m", *SWEEP, "local.lr=0.1", HERE]) == 0
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    assert main(["run", "-m", *SWEEP, "local.lr=0.1", HERE, "overwrite=true"]) == 128 + signal.SIGTERM
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("pool", [[], ["pool=ray", "pool.workers=1"]], ids=["inline", "ray"])
+def test_a_preempted_job_is_requeued_and_repeats_no_round(pool: list[str]) -> None:
+    processes = "(psutil.Process(), *psutil.Process().children(recursive=True))"
+    happen(f"import psutil; [each.terminate() for each in {processes}]")
+    last = "        return super()"
+    requeue = "        if fed.round == 3 and 'SUBMITIT_FOLDER' in os.environ: signal.raise_signal(signal.SIGUSR2)\n"
+    Path("disturbed.py").write_text(DISTURBED.replace(last, requeue + last))
+    (run,) = fedsim.sweep(*SWEEP, "local.lr=0.1", SUBMITIT, *pool)
+    assert "run resumed" in (run.path / "run.log").read_text()
+    assert len(rounds()) == 4
+    assert hashes(run) == hashes(fedsim.sweep(*SWEEP[:-1], "local.lr=0.1", HERE, out="whole")[0])
+
+
+@pytest.fixture
+def submitted(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The numbers of the jobs that submitit gets. They run in this process."""
+    from submitit import DebugJob
+
+    numbers = []
+
+    def submit(executor: Any, calls: list[Any]) -> list[Any]:
+        numbers.extend(each.args[2] for each in calls)
+        return [DebugJob(executor.folder, each) for each in calls]
+
+    monkeypatch.setattr("submitit.LocalExecutor._internal_process_submissions", submit)
+    monkeypatch.setattr("hydra.core.singleton.Singleton.set_state", lambda _: None)  # it imports all plugins anew
+    return numbers
+
+
+def test_only_incomplete_runs_get_jobs_and_keep_their_numbers(submitted: list[int]) -> None:
+    words = [*SWEEP, "seed=${hydra:job.num}"]
+    happen(FULL_DISK)
+    with pytest.raises(FedsimError, match="stopped"):
+        fedsim.sweep(*words, RATES, HERE)
+    runs = fedsim.sweep(*words, f"{RATES},0.01", SUBMITIT)
+    assert submitted == [0, 2]
+    assert {run.path.name: run.config["seed"] for run in runs} == {"lr0.1": 0, "lr0.001": 1, "lr0.01": 2}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("change", "jobs"), [("rounds=4", []), ("rounds=6", [0, 1]), ("overwrite=true", [0, 1])])
+def test_a_complete_run_gets_a_job_if_it_has_work_left(change: str, jobs: list[int], submitted: list[int]) -> None:
+    words = [*SWEEP, RATES, "checkpoint.keep_final=true"]
+    fedsim.sweep(*words, HERE)
+    assert len(fedsim.sweep(*words, change, SUBMITIT)) == 2
+    assert submitted == jobs
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("prune", [False, True])
+def test_a_repeated_study_submits_nothing(prune: bool, submitted: list[int]) -> None:
+    methods = {"fedavg": {"strategy": "fedavg", "grid": {"local.lr": [0.1, 0.01, 0.001]}}}
+    study = STUDY | {"methods": methods, "budget": {"rounds": 16}, "tuning": {"prune": prune}}
+    first = fedsim.compare(study, HERE, out="study")
+    assert fedsim.compare(study, SUBMITIT, out="study").chosen == first.chosen
+    assert submitted == []
+
+
+@pytest.mark.slow
+def test_a_repeated_search_takes_its_scores_from_the_stored_runs(submitted: list[int]) -> None:
+    words = [*SWEEP, "hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "local.lr=interval(0.01,0.09)"]
+    results = Path("sweep/optimization_results.yaml")
+    fedsim.sweep(*words, HERE)
+    first = results.read_text()
+    fedsim.sweep(*words, SUBMITIT)
+    assert (submitted, results.read_text()) == ([], first)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from types import FrameType, TracebackType
@@ -19,12 +21,25 @@ WARNING_SIGNALS = tuple(getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2",
 """Signals by which batch systems announce the end of a job. They end a program that has no handler for them."""
 
 
+def submitit_handles_sigterm() -> bool:
+    """Return whether this is a job of submitit, for which SIGTERM is only a warning.
+
+    Slurm sends it when the grace time of a preemption begins, and does not requeue a job that exits in that time.
+    """
+    jobs, handler = sys.modules.get("submitit.core.job_environment"), signal.getsignal(signal.SIGTERM)
+    if jobs is None or not callable(handler):
+        return False
+    return isinstance(getattr(inspect.unwrap(handler), "__self__", None), jobs.SignalHandler)
+
+
 def ending_signals() -> list[signal.Signals]:
     """Return the signals after which a run is saved.
 
     Ignored signals are left out, as are warning signals for which the user's program has a handler.
     """
     ending = [each for each in SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
+    if submitit_handles_sigterm():
+        ending.remove(signal.SIGTERM)
     return ending + [each for each in WARNING_SIGNALS if signal.getsignal(each) is signal.SIG_DFL]
 
 
