@@ -35,7 +35,7 @@ from fedsim.flower.checks.deployable import check_deployable, check_settings, is
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
 from fedsim.flower.launch.app_files import LISTED, PROJECT, app_files, listing, read_project, write_app
-from fedsim.flower.launch.certificates import check_host
+from fedsim.flower.launch.certificates import check_host, renew_server, valid_until, warn_of_expiry
 from fedsim.flower.launch.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.launch.federation_folder import further_instructions, next_run_folder, read_federation
 from fedsim.flower.launch.local import HOST, LocalDeployment, free_ports
@@ -86,6 +86,9 @@ def main(options: argparse.Namespace) -> int:
         Interrupted: after a signal, when all processes have been stopped.
     """
     options = argparse.Namespace(**{"method": None, "trust": False, **vars(options)})  # callers before 0.6 lack them
+    if getattr(options, "renew", False):
+        _renew(options)
+        return 0
     run, overrides = _run_and_overrides(options)
     if "strategy=flower" in overrides:
         raise ConfigError("strategy=flower: simulates a Flower app; to deploy the app itself, use Flower: flwr run DIR")
@@ -125,9 +128,23 @@ def main(options: argparse.Namespace) -> int:
     return 0
 
 
+def _renew(options: argparse.Namespace) -> None:
+    """Renew the certificates of a federation, and print the further steps."""
+    flags = [f"--{key}" for key, value in vars(options).items() if value is not None and value is not False]
+    for word in (*options.overrides, *flags):
+        if word not in ("--overrides", "--renew", "--folder", "--tls"):
+            raise ConfigError(f"{word}: has no effect with --renew, which only renews certificates; leave it out")
+    folder = options.folder or FOLDER
+    renew_server(folder)
+    print(f"The new certificates are valid until {valid_until(folder / 'superlink.pem'):%Y-%m-%d}.")
+    print(f"1. Copy {folder / 'authority.pem'} to each node's machine, and restart its supernode.")
+    print("2. Then stop any run, restart the superlink, and continue the run with fedsim resume.")
+
+
 def _federation_of(options: argparse.Namespace) -> _Federation:
     folder = options.folder or FOLDER
     if options.local is None and os.path.isfile(folder / SERVER_COMMANDS):
+        warn_of_expiry(folder)
         given = {"host": options.host, "port": options.port, "tls": options.tls or None}
         return _Federation(folder, read_federation(folder, given, options.trust)["clients"], exists=True)
     return _Federation(folder, options.local, exists=False)

@@ -44,3 +44,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--host", metavar="NAME", help="name or address of the superlink for the nodes; default: this machine")
     add("--port", type=int, metavar="P", help=f"port of the superlink ({PORT}; with --local a free one)")
     add("--folder", type=Path, metavar="DIR", help="folder for the federation's keys and files (./deployment)")
+    add("--renew", action="store_true", help="only renew the certificates in --folder, for another year")

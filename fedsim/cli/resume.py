@@ -21,6 +21,7 @@ from fedsim.core.errors import ConfigError, Interrupted, warn_once
 from fedsim.core.process import interruptible
 from fedsim.flower.checks.deployable import check_min_sites, is_pool_of_nodes
 from fedsim.flower.launch.app_files import LISTED, app_files, listing, write_app
+from fedsim.flower.launch.certificates import warn_of_expiry
 from fedsim.flower.launch.commands import read_server_commands, write_run_config
 from fedsim.flower.launch.local import GRACE_SECONDS, LocalDeployment, is_listening
 from fedsim.flower.messages import DeploymentConfig
@@ -97,6 +98,7 @@ def _listed_files(run: DeploymentConfig) -> list[str]:
 
 def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path) -> None:
     """Continue a deployment whose files are in ``folder``. Its nodes connect again by themselves."""
+    warn_of_expiry(folder)
     with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
         config_file = Path(temporary, "run.toml")
         write_run_config(config_file, run_config)

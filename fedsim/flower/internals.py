@@ -51,6 +51,8 @@ NAMES = {
     "PushObjectResponse": "flwr.proto.message_pb2:PushObjectResponse",
     "flower_superlink": "flwr.superlink.cli:flower_superlink",
     "flower_supernode": "flwr.supernode.cli:flower_supernode",
+    "flwr_exit": "flwr.supercore.exit:flwr_exit",
+    "CONNECTION_ERROR": "flwr.supercore.exit:ExitCode.SUPERNODE_CONNECTION_ERROR",
     "flwr_clientapp": "flwr.supernode.cli.flwr_clientapp:flwr_clientapp",
     "fleet_handlers": "flwr.superlink.servicer.fleet.fleet_handlers",
     "runtime_handlers": "flwr.superlink.servicer.runtime.runtime_handlers",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import ssl
 import stat
@@ -16,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key, load_ssh_public_key
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
+from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.flower.launch.certificates import ServerFiles, issue_node_key, issue_server
 
@@ -147,3 +149,30 @@ def test_a_key_that_is_there_is_not_overwritten(tmp_path: Path) -> None:
     with pytest.raises(FileExistsError):
         issue_node_key(tmp_path, "node-0")
     assert (tmp_path / "node-0.key").read_bytes() == before
+
+
+@pytest.mark.parametrize("days_left", [10, -0.5])
+def test_a_renewal_lets_nodes_change_before_the_superlink(days_left: float, tmp_path: Path) -> None:
+    (folder := tmp_path / "deployment").mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fedsim.flower.launch.certificates.VALID_DAYS", days_left)
+        files = issue_server(folder, HOSTS)
+    old = ServerFiles(*(Path(shutil.copy(each, tmp_path)) for each in files))
+    for _ in range(2):
+        assert main(["deploy", "--renew", "--folder", str(folder)]) == 0
+        assert all(handshake(files, files.authority, host) for host in ("localhost", *HOSTS))
+        if days_left > 0:
+            assert handshake(old, files.authority, HOSTS[0])
+    assert (old.authority.read_text() in files.authority.read_text()) == (days_left > 0)
+    assert load(files.certificate).not_valid_after_utc > datetime.now(UTC) + timedelta(days=364)
+    assert stat.S_IMODE(files.key.stat().st_mode) == 0o600
+    assert set(folder.iterdir()) == set(files)
+
+
+@pytest.mark.parametrize("word", ["rounds=2", "--host=other", "--port=0", "--local=2", "--folder=nowhere"])
+def test_a_wrong_renewal_changes_nothing(word: str, files: ServerFiles, capsys: pytest.CaptureFixture[str]) -> None:
+    before = [each.read_bytes() for each in files]
+    assert main(["deploy", "--renew", "--folder", str(files.key.parent), word]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"fedsim: {word.partition('=')[0]}")
+    assert [each.read_bytes() for each in files] == before

@@ -170,7 +170,10 @@ def test_a_nightly_build_is_recognised_also_on_top_of_a_release(beside: dict, mo
 
 def test_a_supernode_uploads_small_pieces_and_waits_for_them(undone, monkeypatch) -> None:
     monkeypatch.setattr("flwr.supernode.cli.flower_supernode", lambda: None)
-    assert guard.supernode([]) == 0
+    exits = []
+    monkeypatch.setattr("flwr.supercore.exit.flwr_exit", lambda code, text: exits.append(code))
+    assert guard.supernode([]) == 1
+    assert exits == [import_module("flwr.supercore.exit").ExitCode.SUPERNODE_CONNECTION_ERROR]
     piece = runpy.run_path(sys.modules["flwr.common.constant"].__file__)[internals.CHUNK_VARIABLE]  # as in a task
     context = mock.Mock(request=httpx.Request("POST", "http://127.0.0.1/v1/fleet/push-object"))
     context.request.extensions["timeout"] = httpx.Timeout(30).as_dict()

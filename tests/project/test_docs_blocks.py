@@ -33,6 +33,8 @@ NOT_RUN = {
     r"source \.venv/bin/activate": "changes the reader's shell",
     r"ray job submit .*": "needs a job server; test_ray_jobs.py submits such commands to one",
     r"sbatch .*": "needs Slurm; test_slurm.py runs this line on a cluster of one node",
+    r"flwr (ls|log|supernode ls) .*": "needs a running superlink",
+    r"(systemd-analyze|systemctl|journalctl) .*": "needs systemd; test_operation.py verifies the unit",
     r"make board\b.*": "takes hours",
     r"fedsim data \w+ --download": "needs the internet",
     r"fedsim compare cifar10.*": "needs CIFAR-10 and weeks; test_cifar10_study.py runs it briefly on a stand-in",
@@ -154,7 +156,7 @@ def short_study(content: Any, changes: Mapping[str, Any]) -> Study:
 def shortened(command: str) -> list[str]:
     """Return the words of a command, with few rounds, and few steps of large models, unless it stops at a target."""
     words = shlex.split(command.replace("seed=range(3)", "seed=range(2)"))[1:]
-    if words[0] not in ("run", "deploy") or any(word.startswith(("--help", "target=")) for word in words):
+    if words[0] not in ("run", "deploy") or any(word.startswith(("--help", "--renew", "target=")) for word in words):
         return words
     rounds = min([2, *map(int, re.findall(r" rounds=(\d+)", command))])
     words = [re.sub(r"(?<=eval_every=)[1-9]\d*", str(rounds), word) for word in words if not word.startswith("rounds=")]

@@ -18,7 +18,7 @@ from support import ROOT
 
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/**/*.md"))]
 
-SUFFIXES = {"python": "py", "yaml": "yaml", "csv": "csv", "toml": "toml"}
+SUFFIXES = {"python": "py", "yaml": "yaml", "csv": "csv", "toml": "toml", "ini": "service"}
 """The languages of blocks that may show a file, and the suffix of its name."""
 
 
