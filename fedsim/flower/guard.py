@@ -23,17 +23,15 @@ import math
 import os
 import re
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
 from fedsim.flower import internals, task_process
-from fedsim.flower.launch.certificates import expiry_warning, valid_until
 from fedsim.flower.programs import node_clock
+from fedsim.flower.programs.expiry import watch_certificate
 from fedsim.flower.programs.lost_answers import (
     RepeatedAnswers,
     retrying_lost_connections,
@@ -111,7 +109,7 @@ def superlink(arguments: Iterable[str]) -> int:
     TransferClock(_home() / "fedsim-transfers").install(internals.fleet_handlers)
     replies.install(internals.fleet_handlers, internals.runtime_handlers)
     RepeatedAnswers().install(internals.fleet_handlers)
-    _watch_certificate("--ssl-certfile")
+    watch_certificate("--ssl-certfile")
     program()
     return 0
 
@@ -128,29 +126,12 @@ def supernode(arguments: Iterable[str]) -> int:
     task_process.install(_home() / "fedsim-programs")
     node_clock.follow_superlink(_home() / "fedsim-clock")
     internals.wrap_here("node_signs", waiting_to_join)
-    _watch_certificate("--root-certificates")
+    watch_certificate("--root-certificates")
     program()
     # Flower returns only after an error, such as an expired certificate. The thread of its web server would keep the
     # process alive without a connection, and systemd would not restart it.
     internals.flwr_exit(internals.CONNECTION_ERROR, "The supernode has ended after the error above.")
     return 1
-
-
-def _watch_certificate(option: str) -> None:
-    """Warn on each day of the last month of the certificate that an option of the program names."""
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument(option, dest="file", nargs="?", type=Path)
-    file = parser.parse_known_args(sys.argv[1:])[0].file
-    if file and (end := valid_until(file)):  # read once, because the program keeps it until a restart
-        _warn_daily(file, end)
-
-
-def _warn_daily(file: Path, end: datetime) -> None:
-    if text := expiry_warning(file, end):
-        logger.warning("%s", text)
-    tomorrow = threading.Timer(24 * 3600, _warn_daily, (file, end))
-    tomorrow.daemon = True
-    tomorrow.start()
 
 
 def _home() -> Path:

@@ -16,8 +16,8 @@ import pytest
 from support import grids, manual
 
 from fedsim.cli.main import main
-from fedsim.flower import guard
 from fedsim.flower.launch import certificates
+from fedsim.flower.programs import expiry
 
 DEPLOY = ["deploy", "problem=quadratic", "clients=2", "cohort=2", "rounds=1", "--host=server.example.org", "--tls"]
 
@@ -42,10 +42,10 @@ def test_a_running_program_warns_on_each_day_of_the_last_month(monkeypatch: pyte
     files = certificates.issue_server(Path(), [])
     timer, logger, passed = Mock(), Mock(), timedelta()
     monkeypatch.setattr(sys, "argv", ["flower-supernode", f"--root-certificates={files.authority}"])
-    monkeypatch.setattr(guard.threading, "Timer", timer)
-    monkeypatch.setattr(guard, "logger", logger)
-    monkeypatch.setattr(certificates, "datetime", Mock(now=lambda zone: datetime.now(zone) + passed))
-    guard._watch_certificate("--root-certificates")
+    monkeypatch.setattr(expiry.threading, "Timer", timer)
+    monkeypatch.setattr(expiry, "logger", logger)
+    monkeypatch.setattr(expiry, "datetime", Mock(now=lambda zone: datetime.now(zone) + passed))
+    expiry.watch_certificate("--root-certificates")
     for _ in range(365):
         seconds, function, arguments = timer.call_args.args
         passed += timedelta(seconds=seconds)

@@ -22,19 +22,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.flower.programs.expiry import AUTHORITY, issued_by_fedsim
 
 VALID_DAYS = 365
 """How long certificates are valid. They are valid one day early, because a node's clock may be slow."""
 
-WARNING_DAYS = 30
-"""How long before the end of a certificate the warnings begin."""
-
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """The names of the loopback interface. Every certificate of a superlink is valid for them."""
-
-AUTHORITY = "fedsim deployment authority"
-"""The authority's name in its certificate."""
 
 
 class ServerFiles(NamedTuple):
@@ -87,7 +82,7 @@ def renew_server(folder: Path) -> None:
     Raises:
         ConfigError: if the folder has no certificate of fedsim, or cannot be written.
     """
-    old = _issued_by_fedsim(folder / "superlink.pem")
+    old = issued_by_fedsim(folder / "superlink.pem")
     if not old:
         raise ConfigError(f"--folder={folder}: has no superlink.pem of fedsim; give the folder of fedsim deploy --tls")
     hosts = [str(each.value) for each in old[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value]
@@ -95,46 +90,13 @@ def renew_server(folder: Path) -> None:
         with tempfile.TemporaryDirectory(dir=folder) as temporary:  # so that a full disk leaves the old files
             new = issue_server(Path(temporary), hosts)
             with new.authority.open("ab") as file:
-                for each in _issued_by_fedsim(folder / new.authority.name):
+                for each in issued_by_fedsim(folder / new.authority.name):
                     if each.not_valid_after_utc > datetime.now(UTC):
                         file.write(each.public_bytes(Encoding.PEM))
             for path in new:
                 path.replace(folder / path.name)
     except OSError as error:
         raise ConfigError(f"--folder={folder}: cannot be written: {error.strerror}") from None
-
-
-def valid_until(file: Path) -> datetime | None:
-    """Return when the last of fedsim's certificates in a file expires; None if it has none."""
-    return max((each.not_valid_after_utc for each in _issued_by_fedsim(file)), default=None)
-
-
-def expiry_warning(file: Path, end: datetime | None) -> str | None:
-    """Return the warning about a file that is valid until ``end``; None before its last ``WARNING_DAYS``."""
-    now = datetime.now(UTC)
-    if end is None or end - now > timedelta(days=WARNING_DAYS):
-        return None
-    state = "expires" if now < end else "expired"
-    return (
-        f"{file}: {state} on {end:%Y-%m-%d %H:%M} UTC, after which no node can connect; run fedsim deploy --renew on "
-        "the server, restart each supernode with the new authority.pem, and then the superlink"
-    )
-
-
-def warn_of_expiry(folder: Path) -> None:
-    """Warn if the certificate in the folder of a federation expires soon, or has expired."""
-    file = folder.absolute() / "superlink.pem"
-    if text := expiry_warning(file, valid_until(file)):
-        warn_once(text)
-
-
-def _issued_by_fedsim(file: Path) -> list[x509.Certificate]:
-    """Return the certificates of a file, without those of other authorities. Flower reports an unreadable file."""
-    try:
-        found = x509.load_pem_x509_certificates(file.read_bytes())
-    except (OSError, ValueError):
-        return []
-    return [each for each in found if each.issuer.rfc4514_string() == f"CN={AUTHORITY}"]
 
 
 def issue_node_key(folder: Path, name: str) -> NodeKey:

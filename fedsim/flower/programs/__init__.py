@@ -1,5 +1,6 @@
 """What ``fedsim superlink`` and ``fedsim supernode`` add to Flower's programs.
 
+- ``expiry`` warns before certificates expire;
 - in the superlink, ``reply_filter`` and ``lost_answers`` handle requests, and ``transfer_times`` measures transfers;
 - in a supernode, ``node_clock`` provides the superlink's time, and ``forked_tasks`` starts tasks quickly;
 - in both, ``proxies`` keeps local traffic away from a web proxy.
