@@ -136,8 +136,8 @@ class Encoding:
         raw: Tensor = (x.reshape(len(x), len(mean), -1) * deviation.where(deviation > 0, 1.0) + mean).reshape(x.shape)
         if self.scaling != "images":
             return raw
-        if self.white == 1 and (raw > 1 + ROUNDING).any():  # values that have kept their scale
-            return raw.clamp(min=0)
+        if self.white == 1 and ((raw < -ROUNDING) | (raw > 1 + ROUNDING)).any():  # they have kept their scale
+            return raw
         return raw.clamp(0, 1) * self.white
 
     def _shaped(self, x: Tensor, where: str) -> Tensor:
@@ -155,6 +155,12 @@ class Encoding:
         if x.dtype is torch.uint8:
             return x
         low, high = (float(each) for each in torch.aminmax(x))
+        if self.white == 1 and low < 0 and max(-low, high) <= LARGEST_UNSCALED and (x % 1).any():
+            warn_once(
+                f"{where}: values are {low:g} to {high:g}, but the training inputs were 0 to 1; assumed that they have "
+                "the same scale. If they are standardised images, give the raw pixels"
+            )
+            return x.float()
         if low < 0 or high > 255:
             raise ConfigError(
                 f"{where}: values are {low:g} to {high:g}, but pixels are 0 to {self.white}; give raw pixels, or "

@@ -33,6 +33,7 @@ WAYS = {
     ("new", "divisor", "warning"),
     [
         (with_first(1.02), 1, "same scale"),
+        (with_first(-0.02), 1, "same scale"),
         (with_first(32), 1, "same scale"),
         (with_first(1.2, (X * 255).round() / 255), 1, "same scale"),  # as a byte, 306 would overflow
         (with_first(1.000001, X.round()), 1, None),
@@ -56,8 +57,8 @@ def test_after_training_on_bytes_small_fractions_are_dark_pixels(caplog):
 
 
 def test_refusals_name_the_setting_for_other_data_than_images():
-    with pytest.raises(fedsim.ConfigError, match=r"-0\.02 .*scaling='none'"):
-        data_of(X).encoding.encode(with_first(-0.02))
+    with pytest.raises(fedsim.ConfigError, match=r"-40 .*scaling='none'"):
+        data_of(X).encoding.encode(with_first(-40))
     with pytest.raises(fedsim.ConfigError, match=r"1\.02.*scaling='none'"):
         fedsim.Dataset.from_arrays(X, Y, with_first(1.02), Y)
 
