@@ -16,6 +16,7 @@ from fedsim.core.event_queue import SHORTEST
 from fedsim.devices.network import BYTES_PER_MEGABIT
 from fedsim.devices.step_terms import MEASURED_RULE, extra_seconds, rule_name, untimed
 from fedsim.runs import Run
+from fedsim.runs.site_records import MIXED_AT_SERVER
 
 FEWEST_TASKS = 2
 """More than half of the clients must have finished this many tasks."""
@@ -75,6 +76,11 @@ def calibrate(run: Run) -> Calibration:
         result.latency = check_seconds(f"{run.path}: network.latency", run.setting("network.latency") or 0, minimum=0)
     if len(run.links):
         result.notes.append("bandwidths: messages between peers are not calibrated, so the experiment lacks their time")
+    elif run.manifest.get(MIXED_AT_SERVER):  # a simulation would use the links to the server as those between peers
+        result.notes.append(
+            "bandwidths: the server has mixed the models, so the times say nothing about links between peers; "
+            "transfers to and from the server are part of startup"
+        )
     elif done["is_timed"].any():
         for way in SERVER_KEYS:
             _fit_link(result, way, is_real=run.clock == "wall")

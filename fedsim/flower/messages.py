@@ -394,6 +394,9 @@ HELD_OUT = "held_out"
 """The name of an empty record in the messages of a server that lets nodes evaluate. In a node's description and
 evaluation, it has the number of examples of each held-out part."""
 
+PEER_MODEL = "peer_model"
+"""The name of a record in an evaluation, with the peer's own ``model``. Nodes before 0.10 ignore it."""
+
 NORMS_BY_AUTOGRAD = "norms_by_autograd"
 """The name of an empty record in the messages of a resumed run that began to train BatchNorm or GroupNorm by autograd.
 It is no key of :class:`DataEncoding`, because older nodes reject unknown keys there."""

@@ -175,7 +175,9 @@ def topology(runs: Runs, ax: Axes | None = None) -> Axes:
     links = run.links[(run.links["src"] >= 0) & (run.links["dst"] >= 0)]  # the server has the id -1
     ends = np.sort(links[["src", "dst"]].to_numpy(dtype=np.int64), axis=1)
     if not len(ends):
-        raise ConfigError(f"topology: no messages between peers in {run.path} (a method without peers)")
+        raise ConfigError(
+            f"topology: no messages between peers in {run.path} (a method without peers, or a deployment)"
+        )
     pairs, counts = np.unique(ends, axis=0, return_counts=True)
     drawn = axes_for(ax, 3.0)
     peers = len(run.clients)

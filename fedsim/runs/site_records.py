@@ -16,6 +16,9 @@ SITES = "sites"
 IF_NOT_TRAINED = "valid only if no site trains on these rows"
 """What stands beside a metric of the server's test set, if the sites have their own data."""
 
+MIXED_AT_SERVER = "mixed_at_server"
+"""Key of a manifest: true for a deployment of peers, whose server has computed the gossip steps."""
+
 NO_SITE_EVALUATES = (
     f"the metrics on the server's test set are {IF_NOT_TRAINED}; to evaluate at the sites, add problem.client_test=0.2"
 )

@@ -21,7 +21,7 @@ from fedsim.problems.architectures import architectures_of
 from fedsim.problems.base import Details, details_of
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import RunState
-from fedsim.strategy import Asynchronous, Strategy, Synchronous
+from fedsim.strategy import Asynchronous, Peers, Strategy, Synchronous
 
 
 @dataclass(frozen=True)
@@ -94,6 +94,14 @@ class Combination:
     def exchanges_models(self) -> bool:
         """Whether clients send models to each other, by gossip steps or single messages."""
         return self.gossips or self.strategy.sends_to_peers
+
+    @property
+    def only_gossips(self) -> bool:
+        """Whether peers communicate by gossip steps alone and may miss a round, so that a server can mix for them."""
+        strategy = self.strategy
+        if strategy.clients_compute_model or strategy.redefines(Strategy, "on_message"):
+            return False
+        return isinstance(strategy, Peers)
 
     @property
     def compresses_gossip(self) -> bool:
@@ -174,10 +182,12 @@ class Combination:
         """Return the values of the fields in the messages of ``RULES``."""
         parts = {name: getattr(self, name) for name in ("strategy", "local", "problem")}
         parts |= {"availability": self.system.availability, "topology": getattr(self.strategy, "topology", None)}
-        chosen = ("attack", "selection", "server", "aggregator")
+        chosen = ("attack", "selection", "server", "aggregator", "compression", "privacy")
         return {
             **{name: type(part).__name__ for name, part in parts.items()},
             **{name: self.choices.get(name, type(getattr(self, name)).__name__) for name in chosen},
+            "strategy_choice": self.choices.get("strategy", type(self.strategy).__name__),
+            "local_choice": self.choices.get("local", type(self.local).__name__),
             "rule": type(self.strategy.aggregator).__name__,
             "loss": self.details.joint_loss(),
             "direction": self.compression.direction,

@@ -338,6 +338,31 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     ),
     "deployments": (
         Conflict(
+            lambda run: run.strategy.sends_to_peers or (run.strategy.all_clients_participate and not run.only_gossips),
+            "strategy={strategy_choice}: sends single messages between peers, or needs all clients in every round, "
+            "which is only possible in a simulation: fedsim run",
+        ),
+        Conflict(
+            lambda run: run.only_gossips and run.compression.active,
+            "compression={compression}: must be none to deploy strategy={strategy_choice}; compressed gossip needs a "
+            "simulation: fedsim run",
+        ),
+        Conflict(
+            lambda run: run.only_gossips and isinstance(run.privacy, GaussianNoise),
+            "privacy={privacy}: must be none or examples with strategy={strategy_choice}, noise on updates does not "
+            "protect the models that peers exchange",
+        ),
+        Conflict(
+            lambda run: run.only_gossips and run.attack.changes_updates,
+            "attack={attack}: must be none, or change data only, because the peers of strategy={strategy_choice} "
+            "exchange models",
+        ),
+        Conflict(
+            lambda run: run.only_gossips and isinstance(run.local, PersonalModel),
+            "local={local_choice}: gives each peer of strategy={strategy_choice} a second model, whose evaluation "
+            "needs a simulation: fedsim run",
+        ),
+        Conflict(
             lambda run: run.compression.active and run.compression.direction != "up",
             "compression.direction={direction}: must be up, nodes download whole models",
         ),
@@ -354,14 +379,9 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "selection={selection}: needs a simulation, nodes only report how fast they are",
         ),
         Conflict(
-            lambda run: run.strategy.all_clients_participate or run.strategy.sends_to_peers,
-            "strategy: {strategy} has peers that exchange models, or needs all clients in every round, which is only "
-            "possible in a simulation: fedsim run",
-        ),
-        Conflict(
             lambda run: run.strategy.adds_noise,
-            "strategy: {strategy} needs a simulation, its noise follows from the run's seed, which all nodes know; or "
-            "deploy another strategy with privacy=gaussian",
+            "strategy={strategy_choice}: needs a simulation, its noise follows from the run's seed, which all nodes "
+            "know; or deploy another strategy with privacy=gaussian",
         ),
         Conflict(
             lambda run: run.has_architectures,
@@ -369,7 +389,7 @@ RULES: dict[str, tuple[Conflict, ...]] = {
         ),
         Conflict(
             lambda run: run.local.keeps_all_layers,
-            "strategy: the clients of {strategy} keep their models, whose evaluation needs a simulation: fedsim run",
+            "strategy={strategy_choice}: clients keep their models, whose evaluation needs a simulation: fedsim run",
         ),
         Conflict(
             lambda run: run.has_private_parameters,
@@ -380,16 +400,16 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "problem.buffers=local: clients have their own statistics, whose evaluation needs a simulation: fedsim run",
         ),
         Conflict(
-            lambda run: run.saves_personal_models,
+            lambda run: run.saves_personal_models and not run.only_gossips,
             "checkpoint.own_models=true: must be false, the clients' models are at their nodes",
         ),
         Conflict(
             lambda run: run.is_narrow,
-            "strategy: {strategy} needs a simulation, nodes only train whole models: fedsim run",
+            "strategy={strategy_choice}: needs a simulation, nodes only train whole models: fedsim run",
         ),
         Conflict(
             lambda run: run.strategy.works_at_edges,
-            "strategy: {strategy} needs edge servers, which only a simulation has: fedsim run",
+            "strategy={strategy_choice}: needs edge servers, which only a simulation has: fedsim run",
         ),
         Conflict(lambda run: not run.problem.trains, "problem={problem}: trains nothing; deploy one that does"),
     ),

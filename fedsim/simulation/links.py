@@ -138,10 +138,8 @@ class Links:
         given = sim.clients if peers is None else len(peers)
         sent = checked_tensors(sim, vectors, given, mixing_matrix, keep_variance)
         weights = step_weights(sim, mixing_matrix)
-        # Each non-zero weight outside the diagonal is a message from the client of its column to the client of its row.
         sparse = weights.to_sparse().coalesce()
-        dst, src = sparse.indices()[:, sparse.values() != 0].numpy()
-        dst, src = dst[dst != src], src[dst != src]
+        src, dst = self._gossip_messages(sparse)
         check_edges(sim, src, dst)
         tensors = mixed_tensors(sim, sent, weights, keep_variance, in_place, peers)
         rows = torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
@@ -157,6 +155,12 @@ class Links:
         for call in sim.accounts.on_transfer_start:
             call(sim, transfer)
         self._start(transfer)
+
+    def _gossip_messages(self, weights: Tensor) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return the senders and the receivers of a step's messages, given its sparse mixing matrix."""
+        # Each non-zero weight outside the diagonal is a message from the client of its column to the client of its row.
+        dst, src = weights.indices()[:, weights.values() != 0].numpy()
+        return src[dst != src], dst[dst != src]
 
     def open_gossip_steps(self) -> int:
         """Return the number of gossip steps that have not ended."""

@@ -305,6 +305,15 @@ def override_in_round(strategy: Peers) -> Override | None:
     return ending_override(strategy, METHODS_IN_ROUND)
 
 
+def repeat_lost_round(strategy: Peers, fed: Federation) -> bool:
+    """After a lost task, let the peers train again if their round has no update and no task left; return whether so."""
+    if not strategy.in_round or strategy.replies or fed.in_flight:
+        return False
+    strategy._fedsim_trained = strategy._fedsim_members = None
+    strategy.train(fed)
+    return True
+
+
 def remedy_for_stall(strategy: Strategy, fed: Federation) -> str:
     """Return the end of the message about a run in which nothing can happen; empty unless peers are the cause."""
     if not isinstance(strategy, Peers):

@@ -236,13 +236,13 @@ WRONG = {
     "seed=0,1": "seed=0,1: several values are a sweep, and a deployment is one run",
     "strategy=fedavgg": "did you mean 'fedavg'?",
     "out=there": "exists already, give another directory or overwrite=true",
-    "strategy=dfedavg": "peers that exchange models",
+    "strategy=sa_srrw": "strategy=sa_srrw: sends single messages",
     "strategy=flower app=there": "strategy=flower: simulates a Flower app; to deploy the app itself, use Flower",
     "pool=ray": "pool=ray: a deployment trains at its nodes; leave out pool",
     "--local 2 pool.kernel=torch": "pool=inline: a deployment trains at its nodes; leave out pool",
     "--host 0.0.0.0": "--host=0.0.0.0: must be a host name or an IP address that nodes can reach",
     "problem=none": "trains nothing; deploy one that does",
-    "--local 2 strategy=dfedavg": "peers that exchange models",
+    "--local 2 strategy=dfedavg compression=topk": "compressed gossip needs a simulation",
     "strategy=spiderboost": "its noise follows from the run's seed, which all nodes know",
 }
 

@@ -170,7 +170,7 @@ def test_a_client_whose_code_raises_fails_its_task_only(tmp_path):
 @pytest.mark.parametrize(
     ("override", "said"),
     [
-        ("strategy=dfedavg", "strategy: DFedAvg has peers that exchange models"),
+        ("strategy=sa_srrw", "strategy=sa_srrw: sends single messages between peers"),
         ("strategy=known_probability", "strategy.probability=null: must be given"),
         ("problem=none", "trains nothing"),
     ],

@@ -92,7 +92,7 @@ class TestRealCode:
     def test_sites_train_as_todays(self, tmp_path):
         cases = ["strategy=scaffold", "compression=topk", "group=mine"], ["strategy=fedbuff", "schedule=step"]
         for release in OLDER:
-            for number, words in enumerate(cases):
+            for number, words in enumerate([*cases, ["strategy=dfedsam_mgs", "topology=line"]]):
                 (folder := tmp_path / f"{release}-{number}").mkdir()
                 assert_as_today(folder, lambda out, words=words: sites_grid(out, *words), release, release)
 

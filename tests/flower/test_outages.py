@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 import torch
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import Context, RecordDict
 from support.grids import deployed, grid_of, prepare_resume
-from support.sites import joins_late, sites_grid
+from support.sites import away, failing, joins_late, sites_grid
 
 import fedsim
 from fedsim.cli import resume
@@ -19,26 +19,6 @@ from fedsim.flower.messages import EVALUATE, TRAIN, DeploymentConfig
 from fedsim.runs.monitoring import progress
 
 PATIENT = {"outage_seconds": 500.0}
-
-
-def away(grid, sites, start, end, how="node"):
-    """Take the nodes of some sites, or their files, away between two times."""
-    nodes = {1000 + site: grid.nodes[1000 + site] for site in sites}
-    for number, node in nodes.items():
-        if how == "node":
-            grid.clock.later(start, lambda number=number: grid.remove(number))
-            grid.clock.later(end, lambda: grid.nodes.update(nodes))
-        else:
-            grid.clock.later(start, lambda node=node: node.config.update(data="exporting.csv"))
-            grid.clock.later(end, lambda node=node: node.config.pop("data"))
-
-
-def failing(grid, fails):
-    def tamper(asked, reply):
-        is_hit = asked.metadata.message_type == TRAIN and fails(asked.content["task"])
-        return Message(Error(2, "CUDA out of memory"), reply_to=asked) if is_hit else reply
-
-    grid.tamper = tamper
 
 
 def tasks_sent(grid, site):

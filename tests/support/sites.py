@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pandas as pd
+from flwr.app import Error, Message
 
+from fedsim.flower.messages import TRAIN
 from support.grids import grid_of
 
 ROWS = (40, 60, 100)
@@ -42,6 +44,26 @@ def sites_grid(folder, *overrides, speeds=(1.0, 1.0, 1.0), **settings):
 def joins_late(grid, site=2, seconds=7.5):
     node = grid.nodes.pop(1000 + site)
     grid.clock.later(seconds, lambda: grid.nodes.update({1000 + site: node}))
+
+
+def away(grid, sites, start, end, how="node"):
+    """Take the nodes of some sites, or their files, away between two times."""
+    nodes = {1000 + site: grid.nodes[1000 + site] for site in sites}
+    for number, node in nodes.items():
+        if how == "node":
+            grid.clock.later(start, lambda number=number: grid.remove(number))
+            grid.clock.later(end, lambda: grid.nodes.update(nodes))
+        else:
+            grid.clock.later(start, lambda node=node: node.config.update(data="exporting.csv"))
+            grid.clock.later(end, lambda node=node: node.config.pop("data"))
+
+
+def failing(grid, fails):
+    def tamper(asked, reply):
+        is_hit = asked.metadata.message_type == TRAIN and fails(asked.content["task"])
+        return Message(Error(2, "CUDA out of memory"), reply_to=asked) if is_hit else reply
+
+    grid.tamper = tamper
 
 
 def grows(grid, site=2, seconds=7.5):

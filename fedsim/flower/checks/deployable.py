@@ -10,6 +10,7 @@ from fedsim.configuration.choices import default_settings
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.devices import Energy
 from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
+from fedsim.runs.choice_names import class_of
 from fedsim.runs.preparation.unused import CHANNEL_PARTS
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
@@ -29,7 +30,10 @@ def check_deployable(assembly: Assembly) -> None:
     """
     parts = {name: getattr(assembly, name) for name in ("strategy", "problem", "selection", *CHANNEL_PARTS)}
     saves = assembly.checkpoint.own_models
-    check(Combination(**parts, saves_personal_models=saves, choices=assembly.choices), "deployments")
+    choices = dict(assembly.choices)
+    if class_of("strategy", choices.get("strategy", "")) not in (None, type(assembly.strategy).__name__):
+        del choices["strategy"]  # an override has replaced its _target_
+    check(Combination(**parts, saves_personal_models=saves, choices=choices), "deployments")
     if assembly.checkpoint.client_gigabytes is not None:
         warn_once("checkpoint.client_gigabytes has no effect in a deployment, where each node keeps its client's state")
     if isinstance(assembly.system.costs, Energy):

@@ -289,6 +289,9 @@ def _hold_out(problem: Problem, assembly: Assembly, data: Mapping[str, Any], has
 def _assembly_for_node(config: DeploymentConfig, has_own_data: bool) -> Assembly:
     """Build the parts of a configuration, without those that only the server uses, which may name its files."""
     groups = (*SERVER_GROUPS, *(("data", "partition") if has_own_data else ()))
+    graph = config.config["topology"].get("path")
+    if graph is not None and not os.path.exists(str(graph)):  # only the server mixes
+        groups = (*groups, "topology")
     path = config.config["data"].get("path")
     if path is not None and not has_own_data and not os.path.exists(str(path)):
         raise ConfigError(

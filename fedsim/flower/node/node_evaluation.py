@@ -7,7 +7,7 @@ from flwr.app import ConfigRecord, Context, RecordDict
 
 from fedsim.client import TensorSpec
 from fedsim.core.randomness import seeded
-from fedsim.flower.messages import HELD_OUT, EvaluationRequest, MessageError, unpack_tensors
+from fedsim.flower.messages import HELD_OUT, PEER_MODEL, EvaluationRequest, MessageError, unpack_tensors
 from fedsim.flower.node.client_store import ClientStore, store_for
 from fedsim.flower.node.learner import learner_for
 from fedsim.problems import Problem
@@ -37,6 +37,8 @@ def evaluate_model(content: RecordDict, context: Context) -> RecordDict:
     state.resolve(request.accepted, ())
     if (own := state.current().get("own")) is not None:
         models["own_"] = own
+    elif PEER_MODEL in content:
+        models["own_"] = unpack_tensors(content, PEER_MODEL, {"model": spec})["model"]
     metrics = ConfigRecord()
     with seeded(0):
         for prefix, model in models.items():

@@ -49,6 +49,7 @@ from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpee
 from fedsim.flower.server.node_pool import GridChanges, NodePool
 from fedsim.flower.server.remote_tasks import RemoteRun, RemoteTasks
 from fedsim.flower.server.sample_changes import report_samples
+from fedsim.flower.server.server_mixing import SERVER_SEES_MODELS, ServerMixing
 from fedsim.flower.server.site_evaluation import SiteEvaluation
 from fedsim.flower.server.site_summary import SiteSummary
 from fedsim.problems.base import details_of
@@ -56,7 +57,8 @@ from fedsim.runs.preparation.prepare import connect, starting_model
 from fedsim.runs.results import format_seconds
 from fedsim.runs.site_records import named_clients
 from fedsim.simulation.engine import Simulation
-from fedsim.strategy import Synchronous
+from fedsim.strategy import Peers, Synchronous
+from fedsim.strategy.peers import repeat_lost_round
 
 logger = logging.getLogger("fedsim")
 
@@ -65,7 +67,7 @@ class Deployment(RemoteRun):
     """One run of a strategy on the nodes of a Flower grid.
 
     The event loop is the one of a simulation. This class replaces the parts that compute what nodes will do: the event
-    queue, the tasks and the device models.
+    queue, the tasks, the gossip steps and the device models.
     """
 
     clock = "wall"  # in the run's manifest, so that reports distinguish real from virtual times
@@ -103,11 +105,14 @@ class Deployment(RemoteRun):
         if local_data:
             self.evaluation.move_to_sites()
         self.tasks = RemoteTasks(self)
+        self.links = ServerMixing(self)
         self.attendance = Attendance(self.clients, config.settings, read_clock)
         self.sites = SiteSummary(self.attendance, self.evaluation)
         self.add_account(self.sites)
         self._round_began = 0, 0
         """The newest synchronous round, and the number of updates before it."""
+        self._has_lost_task = False
+        """Whether a task was lost since the strategy's last ``schedule``."""
         if isinstance(self.strategy, Synchronous):
             self.pool.rounds_expire = self.strategy.round.deadline is not None
         # A node with its own data reports how many examples it has when it connects.
@@ -150,7 +155,9 @@ class Deployment(RemoteRun):
 
     @override
     def exchange(self, vectors: Gossip, mixing_matrix: Tensor, tag: Any = None, *, keep_variance: bool = False) -> None:
-        self.send(0, 1)  # raises the error
+        if not isinstance(self.strategy, Peers):
+            raise SimulationError("a deployment has gossip steps only for subclasses of Peers: simulate this strategy")
+        super().exchange(vectors, mixing_matrix, tag, keep_variance=keep_variance)
 
     @override
     def publish(self, vector: Tensor, used: Iterable[Reply]) -> None:
@@ -194,6 +201,8 @@ class Deployment(RemoteRun):
     @override
     def run(self, observers: Sequence[Callable[[Simulation], None]] = ()) -> None:
         self._observers = observers  # called after each poll, also while clients connect
+        if isinstance(self.strategy, Peers):
+            logger.warning(SERVER_SEES_MODELS)
         super().run(observers)
         self.tasks.failures.require(self.updates)
 
@@ -224,6 +233,11 @@ class Deployment(RemoteRun):
             raise MessageError(f"client {client} has no examples, but the run has counted {self._samples[client]}")
         if description.local_data and details_of(self.problem).evaluates_train():
             raise MessageError("problem.evaluate_train=true: this node trains on data that the server lacks")
+        if description.pause and isinstance(self.strategy, Peers):
+            raise MessageError(
+                f"pause={description.pause:g}: this peer would be offline in the gossip step after each of its tasks; "
+                "leave it out of the node's --node-config"
+            )
         check_noise(self, description, content)
         warn_of_other_code(self._code, client, content)
         self.evaluation.add_node(client, description.local_data, content)
@@ -235,20 +249,27 @@ class Deployment(RemoteRun):
         if self._before is not None:
             before, self._before = self._before, None
             report_samples(self, before, has_changed=not np.array_equal(before, self._samples))
+        self._has_lost_task |= event[0] == "lose"
         super()._handle(event)
 
     @override
     def _conclude(self) -> bool:
         """Repeat a synchronous round whose tasks were all lost. Real tasks fail at once, and would use up the run."""
-        if not isinstance(self.strategy, Synchronous):
+        if not isinstance(self.strategy, (Synchronous, Peers)):
             return super()._conclude()
         if self._round_began[0] != self.round:
             self._round_began, self.tasks.failures.lost_rounds = (self.round, self.updates), 0
         # Rejected updates, as of a run that diverges, count as in a simulation.
-        elif not self._scheduled and self._round_began[1] == self.updates and self.strategy._fedsim_drop_lost_round():
+        elif not self._scheduled and self._round_began[1] == self.updates and self._repeat_if_lost():
             self.tasks.failures.lost_rounds += 1
             self.tasks.note_repetition()
+        self._has_lost_task = False
         return super()._conclude()
+
+    def _repeat_if_lost(self) -> bool:
+        if isinstance(self.strategy, Peers):  # a subclass may have rounds without any task
+            return self._has_lost_task and repeat_lost_round(self.strategy, self)
+        return isinstance(self.strategy, Synchronous) and self.strategy._fedsim_drop_lost_round()
 
     def _continue(self) -> None:
         """Wait for the nodes that were connected at the checkpoint, and give them their tasks again."""

@@ -119,4 +119,5 @@ class UnknownNetwork(Network):
     def arrived_bytes(
         self, nbytes: Bytes, elapsed: int | Nanoseconds, duration: int | Nanoseconds
     ) -> NDArray[np.int64]:
-        return np.asarray(nbytes, dtype=np.int64)  # bytes count as soon as they are sent
+        # Bytes count as soon as they are sent. A gossip step has one size for its messages, of which it has none.
+        return np.asarray(nbytes + np.zeros_like(duration), dtype=np.int64)

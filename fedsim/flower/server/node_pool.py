@@ -70,6 +70,7 @@ from fedsim.flower.messages import (
     MODEL_TASK,
     NORMS_BY_AUTOGRAD,
     NUMBERS,
+    PEER_MODEL,
     PING,
     SAMPLES,
     SERVER,
@@ -343,11 +344,14 @@ class NodePool(Pool):
         if message_id:
             self._sent[task.id] = SentTask(message_id, node, task, len(node.accepted), was_delayed)
 
-    def send_evaluation(self, client: int, model: Tensor) -> str:
-        """Send a model ``[d]`` for an evaluation, and return the message's id. :meth:`poll` does not read the reply."""
+    def send_evaluation(self, client: int, model: Tensor, peer_model: Tensor | None = None) -> str:
+        """Send models ``[d]`` for an evaluation, and return the message's id. :meth:`poll` does not read the reply."""
         node = self.nodes[client]
         request = EvaluationRequest(client, tuple(node.accepted), self.deployment_id)
-        return self._send(node.id, EVALUATE, {"evaluation": request.pack(), "model": pack_tensors({"model": model})})
+        records = {"evaluation": request.pack(), "model": pack_tensors({"model": model})}
+        if peer_model is not None:
+            records[PEER_MODEL] = pack_tensors({"model": peer_model})
+        return self._send(node.id, EVALUATE, records)
 
     @property
     def starting_nodes(self) -> int:

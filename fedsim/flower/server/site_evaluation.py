@@ -31,7 +31,7 @@ from fedsim.runs.storage.client_metrics import client_metrics_of
 from fedsim.simulation.evaluation import Evaluation, Moment
 from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary, personal_summary
 from fedsim.simulation.state import logger
-from fedsim.strategy import Synchronous
+from fedsim.strategy import Peers, Synchronous
 
 __all__: list[str] = []
 
@@ -45,6 +45,8 @@ class _Query:
     counts: dict[str, NDArray[np.int64]] = field(default_factory=dict)
     """The columns ``test_samples`` and ``validation_samples``."""
     asked: set[int] = field(default_factory=set)
+    peers: set[int] = field(default_factory=set)
+    """The clients that also get a model of their own."""
     replied: set[int] = field(default_factory=set)
     row: int | None = None
     """Its row in ``metrics``, once that is written."""
@@ -151,8 +153,12 @@ class SiteEvaluation(Evaluation):
             if self._evaluated_at == self._clients_evaluated_at == self.query.moment:  # resumed after its last row
                 self.query.row, self.query.has_client_columns = len(self.log) - 1, True
         model = sim.strategy.views(sim).get("global", sim.current)
+        if model.ndim != 1:
+            model = sim.current
+        of_peers = sim.strategy.own_models(sim) if isinstance(sim.strategy, Peers) else {}
+        self.query.peers = set(of_peers)
         for client in sorted(each for each in clients - self.query.asked if self._has_examples[each]):
-            if message_id := sim.pool.send_evaluation(client, model if model.ndim == 1 else sim.current):
+            if message_id := sim.pool.send_evaluation(client, model, of_peers.get(client)):
                 self._open[message_id] = self.query, client, sim.pool.nodes[client].id
                 self.query.asked.add(client)
 
@@ -175,6 +181,9 @@ class SiteEvaluation(Evaluation):
                 self.sim.warn(f"client {client} has not evaluated the model: {error}", "lost evaluations")
                 continue
             query.replied.add(client)
+            if client in query.peers and not any(name.startswith("own_") for name in metrics):
+                text = f"client {client} evaluates the mean model in place of its own; upgrade its node to fedsim 0.10"
+                self.sim.announce(text, text)
             for name, value in metrics.items():
                 query.columns.setdefault(name, np.full(self.sim.clients, np.nan))[client] = value
             for part, count in counts.items():
