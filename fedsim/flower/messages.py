@@ -102,9 +102,10 @@ class DeploymentSettings:
 
     Args:
         wait_seconds: how long the server waits for all clients to connect. Then the run starts with the connected
-            clients, or fails if there are none. The run also fails if nothing happens for this time.
+            clients, or fails if there are none. The run also fails if nothing happens for this time. It waits
+            longer for a connected node that still trains a task from before its start, until that task expires.
         poll_seconds: time between two polls of the nodes.
-        ttl_seconds: time within which a node must reply to a message. A task cannot take longer.
+        ttl_seconds: time within which a node must reply to a message. A task that takes longer expires, and is lost.
         most_samples: largest number of training examples that a node may report if it loads local data.
         node_data: path of each node's own table, image folder or npz file on its machine, in which ``{client}`` stands
             for the client's id. A node's setting ``data`` replaces it. Empty if nodes have no such default.

@@ -219,9 +219,9 @@ def test_a_node_with_a_pause_is_rejected(tmp_path, caplog):
 def test_calibration_fits_no_links(tmp_path):
     deployed(grid_of(tmp_path, *MGS, "rounds=5", speeds=SPEEDS))
     timed = {"down_seconds": 0.4, "up_seconds": 0.4, "down_bytes": 10**8, "up_bytes": 10**8}
-    for path in (tmp_path / "out/events.parquet").glob("*.parquet"):
-        pd.read_parquet(path).assign(**timed).to_parquet(path)
-    result = calibrate(fedsim.load(tmp_path / "out"))
+    run = fedsim.load(tmp_path / "out")
+    run.events[list(timed)] = list(timed.values())  # as if a superlink had timed long transfers
+    result = calibrate(run)
     assert result.devices[["down", "up"]].isna().all(axis=None)
     assert "say nothing about links between peers" in result.notes[0]
 

@@ -89,6 +89,7 @@ class TestGrid(Grid):
         self.run_config, self.clock, self.client_app = run_config, clock, client_app
         self.nodes: dict[int, OneNode] = {}
         self.asked: dict[str, tuple[Message, float]] = {}
+        self.expiring: set[str] = set()
         self.pushed: list[Message] = []
         self.tamper: Callable[[Message, Message], Message] = lambda asked, reply: reply
         self.time_terms = timed_once
@@ -150,7 +151,9 @@ class TestGrid(Grid):
         steps = message.content["task"]["steps"] if message.metadata.message_type == TRAIN else 0
         takes = max(node.free_at - self.clock(), 0.0) + node.per_step * steps
         node.free_at = self.clock() + takes
-        return takes
+        if takes > message.metadata.ttl:
+            self.expiring.add(message.metadata.message_id)
+        return min(takes, message.metadata.ttl)
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         replies = []
@@ -164,7 +167,7 @@ class TestGrid(Grid):
                 del self.asked[name]
             elif due <= self.clock():
                 del self.asked[name]
-                if message.metadata.message_type in node.silent:
+                if message.metadata.message_type in node.silent or name in self.expiring:
                     replies.append(Message(Error(MESSAGE_UNAVAILABLE, "Message Unavailable"), reply_to=message))
                     continue
                 replies.append(self.tamper(message, carried(self._answer(node, carried(message)))))

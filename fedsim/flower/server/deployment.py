@@ -47,6 +47,7 @@ from fedsim.flower.messages import STARTED, DeploymentConfig, MessageError, Node
 from fedsim.flower.server.attendance import Attendance
 from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpeeds, UnknownNetwork
 from fedsim.flower.server.node_pool import GridChanges, NodePool
+from fedsim.flower.server.open_tasks import OpenTasks
 from fedsim.flower.server.remote_tasks import RemoteRun, RemoteTasks
 from fedsim.flower.server.sample_changes import report_samples
 from fedsim.flower.server.server_mixing import SERVER_SEES_MODELS, ServerMixing
@@ -93,6 +94,7 @@ class Deployment(RemoteRun):
         parts = connect(assembly.setup(system=system, is_loaded=True, nodes_have_data=local_data))
         parts["channel"].noise_source = Randomness(secrets.randbits(64))  # server and nodes know the run's seed
         pool = NodePool(grid, config.settings, local_data, parts["channel"], read_clock)
+        pool.open_tasks = OpenTasks(config, read_clock)
         pool.device = assembly.pool.device  # of the server's evaluations
         pool.fused_attention, pool.deterministic = assembly.pool._fedsim_flags
         pool.check_node = partial(Deployment._check_node, weakref.proxy(self))
@@ -320,6 +322,8 @@ class Deployment(RemoteRun):
     def _wait_for_clients(self, clients: set[int]) -> None:
         """Wait until the nodes of these clients, and at least one, have connected, but no longer than ``wait_seconds``.
 
+        Then wait for the nodes that still train an earlier task, and for the required sites.
+
         Raises:
             SimulationError: if no node has connected in this time.
         """
@@ -329,6 +333,7 @@ class Deployment(RemoteRun):
         while not (self.pool.nodes and clients <= self.pool.nodes.keys()) and self._read_clock() < end:
             self._note_wait(clients - self.pool.nodes.keys(), "join", end)
             self._await_nodes()
+        self._wait_for_earlier_tasks()
         self._waiting = ""
         if self.attendance.required > 1 or self.settings.outage_seconds is not None:
             self._wait_for_required()
@@ -346,6 +351,18 @@ class Deployment(RemoteRun):
             logger.info("%s %d of %d clients, as at its checkpoint", STARTED, connected, self.clients)
         else:
             logger.info("%s all %d clients", STARTED, connected)
+
+    def _wait_for_earlier_tasks(self) -> None:
+        """Wait until the nodes that still train a task from before this start have joined, or these tasks expire."""
+        if left := self.pool.earlier_tasks():
+            logger.warning(
+                "%s: connected, but may still train a task from before this start; the run waits up to %s, until that "
+                "task expires (deployment.ttl_seconds). Restarting the node ends the task",
+                named_clients(sorted(left)), format_seconds(max(left.values())),
+            )  # fmt: skip
+        while left := self.pool.earlier_tasks():
+            self._note_wait(set(left), "finish an earlier task", self._read_clock() + max(left.values()))
+            self._await_nodes()
 
     def _wait_for_required(self) -> None:
         """Wait for ``min_sites`` while no task is at a node: at the start, and before the final evaluation."""

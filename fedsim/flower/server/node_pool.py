@@ -77,6 +77,7 @@ from fedsim.flower.messages import (
     TRAIN,
     ClientOffer,
     DataEncoding,
+    DeploymentConfig,
     DeploymentSettings,
     EvaluationRequest,
     MessageError,
@@ -92,6 +93,7 @@ from fedsim.flower.messages import (
 from fedsim.flower.node.step_times import received_times
 from fedsim.flower.node_versions import NodeVersions, check_release
 from fedsim.flower.server.backlog import Backlog
+from fedsim.flower.server.open_tasks import OpenTasks
 from fedsim.flower.server.pulls import Pulls
 from fedsim.flower.server.rejections import Rejections
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
@@ -181,6 +183,8 @@ class TaskEnd:
     """The id of the task's message, if there is a report."""
     new_samples: tuple[int, int] | None = None
     """The client and its number of examples, if the node has reported another number than before."""
+    has_expired: bool = False
+    """Whether the task is lost because no reply has arrived in time."""
 
 
 @dataclass(frozen=True)
@@ -214,6 +218,8 @@ class NodePool(Pool):
     ) -> None:  # fmt: skip
         self.grid, self.settings, self.local_data, self.channel = grid, settings, local_data, channel
         self._pulls = Pulls(grid, read_clock, settings.ttl_seconds)
+        self.open_tasks = OpenTasks(DeploymentConfig({}, {}, settings), read_clock)
+        """The record for later runs; by default it has no folder."""
         self.nodes: dict[int, ClientNode] = {}
         """The connected node of each client, by client id."""
         self.rejections = Rejections()
@@ -340,6 +346,7 @@ class NodePool(Pool):
             records[CASES] = ConfigRecord({NOT_STRICT: True})
         if task.numbers:
             records[NUMBERS] = ConfigRecord({"value": json.dumps(dict(task.numbers))})
+        self.open_tasks.add(node.id, node.client)
         message_id = self._send(node.id, TRAIN, records)
         if message_id:
             self._sent[task.id] = SentTask(message_id, node, task, len(node.accepted), was_delayed)
@@ -357,6 +364,13 @@ class NodePool(Pool):
     def starting_nodes(self) -> int:
         """The number of nodes that have connected, but have not replied to their first message yet."""
         return len({node_id for node_id, _ in self._offers.values()} - self.rejected.keys())
+
+    def earlier_tasks(self) -> dict[int, float]:
+        """Return the clients whose connected nodes may still train for an earlier run, and for how long at most (s)."""
+        offers = {node: client for node, client in self._offers.values() if node not in self.rejected}
+        return {
+            client: left for client, left in self.open_tasks.seconds_left(offers).items() if client not in self.nodes
+        }
 
     @property
     def has_running_tasks(self) -> bool:
@@ -440,6 +454,8 @@ class NodePool(Pool):
         connected = {int(node.node_id): str(node.name) for node in self.grid.get_nodes()}
         disconnected = [node for node in self.nodes.values() if node.id not in connected]
         left = [self._remove(node, "has disconnected") for node in disconnected]
+        # A node that was restarted has lost its offer, and Flower would only report this after `ttl_seconds`.
+        self._offers = {message: offer for message, offer in self._offers.items() if offer[0] in connected}
         joined: list[NodeDescription] = []
         ended: list[TaskEnd] = []
         sent_tasks = {sent.message_id: sent for sent in self._sent.values()}
@@ -561,6 +577,7 @@ class NodePool(Pool):
             self._silent.add(node_id)
         if node_id not in connected or error_code in (*NO_REPLY, ErrorCode.NODE_UNAVAILABLE):
             return None
+        self.open_tasks.remove(node_id)
         client = None
         try:
             if reply.has_error():
@@ -624,7 +641,14 @@ class NodePool(Pool):
                 self.failing.add(node.client)
             # If the text is a traceback, its last line has the message of the exception.
             error_text = one_line(lines[-1].strip()[:300]) if lines else f"error {code}"
-            return TaskEnd(task.id, why_lost=why_lost, error_text=error_text)
+            if code in NO_REPLY:
+                ttl = self.settings.ttl_seconds
+                error_text = (
+                    f"no reply has arrived within deployment.ttl_seconds={ttl:g}; if the site needs longer, raise it, "
+                    f"as in: fedsim resume RUN deployment.ttl_seconds={4 * ttl:g}"
+                )
+            return TaskEnd(task.id, why_lost=why_lost, error_text=error_text, has_expired=code in NO_REPLY)
+        self.open_tasks.remove(node.id)
         self._silent.discard(node.id)
         self.failing.discard(node.client)
         try:

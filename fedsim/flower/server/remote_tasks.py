@@ -140,6 +140,8 @@ class RemoteTasks(Lifecycle):
         sim, now = self.sim, self.sim.queue.now
         if task_end.result is None:
             kind = "client code that raised" if task_end.why_lost == "failed" else "lost tasks"
+            if task_end.has_expired:  # ten other losses must not hide this warning
+                kind = f"expired tasks of client {task.client}"
             sim.warn(f"client {task.client} has lost task {task.id}: {task_end.error_text}", kind)
             if task.client in sim.pool.nodes or not sim.attendance.has_outage:  # otherwise see `suspend`
                 self._stop_and_schedule_loss(task, task_end.why_lost)
