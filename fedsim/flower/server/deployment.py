@@ -360,9 +360,17 @@ class Deployment(RemoteRun):
                 "task expires (deployment.ttl_seconds). Restarting the node ends the task",
                 named_clients(sorted(left)), format_seconds(max(left.values())),
             )  # fmt: skip
-        while left := self.pool.earlier_tasks():
-            self._note_wait(set(left), "finish an earlier task", self._read_clock() + max(left.values()))
+        ends: dict[int, float] = {}  # a node that disconnects, as for a restart, gets the usual time to come back
+        while left or ends:
+            now = self._read_clock()
+            ends |= {client: now + min(seconds, self.settings.wait_seconds) for client, seconds in left.items()}
+            if left:
+                self._note_wait(set(left), "finish an earlier task", now + max(left.values()))
+            else:
+                self._note_wait(set(ends), "join", max(ends.values()))
             self._await_nodes()
+            left, now = self.pool.earlier_tasks(), self._read_clock()
+            ends = {client: end for client, end in ends.items() if client not in self.pool.nodes and now < end}
 
     def _wait_for_required(self) -> None:
         """Wait for ``min_sites`` while no task is at a node: at the start, and before the final evaluation."""
