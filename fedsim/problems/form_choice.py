@@ -96,8 +96,10 @@ class FormChoice:
                 return form
         if trial.run(None).works:
             return self._better_form(trial, given)
+        if trial.resized(len(trial.targets), len(given.values)).run(given).works:
+            return given
         floats = GivenForm(FLOATS, unaligns=given.unaligns, like_outputs=True)
-        return next((each for each in (given, floats) if trial.run(each).works), None)
+        return floats if trial.run(floats).works else None
 
     def _better_form(self, trial: _FunctionTrial, given: GivenForm) -> GivenForm | None:
         """Compare the first two forms of a function that has worked in fedsim's."""
@@ -108,8 +110,9 @@ class FormChoice:
         in_ours, in_hers = ([each.run(form, is_watched=True) for each in batches] for form in (None, given))
         if not all(each.works for each in in_hers) or all(each.has_pairs for each in in_hers):
             return None
-        if not all(each.works for each in in_ours):  # the first batch has fitted by chance
-            return given
+        if not all(each.works for each in in_ours):
+            # The few examples of a loss have fitted by chance. A metric has worked for many, and may need them.
+            return given if trial.is_loss else None
         if all(each.has_pairs for each in in_ours):
             # A ranking by `x.view(-1, 1) - x` has no pairs for columns either, but then it compares nothing.
             if trial.run(given).is_void and not trial.run(None).is_void:
@@ -163,7 +166,7 @@ class _FunctionTrial(NamedTuple):
 
     def resized(self, size: int, renumbered: int) -> _FunctionTrial:
         """Return a batch of another size. It has the first and the last of so many ``renumbered`` classes."""
-        rows = torch.linspace(0, len(self.targets) - 1, size).long()
+        rows = torch.linspace(0, len(self.targets) - 1, size).round().long()
         targets = self.targets[rows]
         if renumbered:
             targets[0], targets[-1] = 0, renumbered - 1

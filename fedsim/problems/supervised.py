@@ -446,15 +446,18 @@ class Supervised(LabelledProblem):
         converted, given = self._fedsim_unconverted or (None, None)
         try:
             super().prepare(clients, randomness)
-        except TrialError as error:
-            if converted is None or converted is not self.data:
+        except ConfigError as error:
+            was_unscaled = self.given_encoding is not None and self.given_encoding.scaling == "none"  # with `initial`
+            if converted is None or converted is not self.data or not (isinstance(error, TrialError) or was_unscaled):
                 raise
             self.data = unscaled_data(given, self.targets, "the model or the loss fails for them")
             try:
                 super().prepare(clients, randomness)
-            except TrialError:
+            except ConfigError as second:
                 self.data = converted
-                raise error from error.__cause__
+                if isinstance(second, TrialError):
+                    raise error from error.__cause__  # it names the conversions
+                raise
         vars(self).pop("_fedsim_unconverted", None)  # workers need no second copy of the examples
 
     @override

@@ -208,6 +208,20 @@ def test_windows_that_fail_as_images_are_read_again_without_scaling(test_scale, 
     assert 'read with scaling="none"' in capsys.readouterr().err
 
 
+def test_a_run_from_the_model_of_such_windows_takes_their_encoding(tmp_path, caplog):
+    arrays, model = (torch.rand(60, 2, 12), NUMBERS), nn.Sequential(nn.Conv1d(2, 1, 12), nn.Flatten())
+    first = by_fedsim(Regression(arrays, model), out=tmp_path / "run")
+    second = by_fedsim(Regression(arrays, model), initial=tmp_path / "run/model.safetensors")
+    assert second.metrics["loss"].iloc[0] == first.metrics["loss"].iloc[-1]
+    assert not warnings_in(caplog)
+
+
+def test_a_form_must_work_for_the_labels_that_the_first_examples_lack():
+    y, start = (torch.arange(60) % 9 > 4).float()[:, None], with_sigmoid()
+    runs = [by_fedsim(problem_of(X, labels, start, loss=nn.BCELoss())) for labels in (y, y + 1)]
+    assert difference(runs[0].model, runs[1].model) == 0
+
+
 def test_a_refusal_names_the_conversions_and_the_step():
     data = Dataset.from_arrays(torch.rand(60, 2, 12), NUMBERS, targets="numbers")
     with pytest.raises(ConfigError, match=r'\[2, 12\] became \[1, 2, 12\].*standardised.*scaling="none".*StepProblem'):
