@@ -129,3 +129,10 @@ def test_impossible_settings_are_rejected_before_the_run(tmp_path, settings, err
     with pytest.raises(fedsim.ConfigError, match=error):
         deployed(sites_grid(tmp_path, **settings))
     assert not (tmp_path / "out").exists()
+
+
+def test_evaluating_a_run_of_peers_says_that_their_own_models_are_not_used(tmp_path, caplog):
+    first = deployed(sites_grid(tmp_path / "first", *TESTED, "strategy=dfedavg"))
+    initial = f"initial={first.path}/model.safetensors"
+    deployed(sites_grid(tmp_path / "second", *TESTED, "strategy=dfedavg", initial, evaluate_only=True))
+    assert caplog.text.count("not those of the peers' own models") == 1

@@ -137,3 +137,10 @@ def test_an_expired_task_names_the_setting_which_a_resume_may_raise(tmp_path, mo
     monkeypatch.setattr(resume, "run_locally", on_the_grid)
     assert main(["resume", str(tmp_path / "out"), "deployment.ttl_seconds=5000"]) == 0
     assert fedsim.load(tmp_path / "out").clients.applied.tolist() == [3, 3, 3]
+
+
+def test_a_site_that_cannot_join_in_time_gets_a_warning(tmp_path, caplog):
+    grid = federation(tmp_path, ttl_seconds=100)
+    grid.nodes[1002].silent = (DESCRIBE,)
+    deployed(grid)
+    assert caplog.text.count("node 1002 has not joined within deployment.ttl_seconds=100") == 1

@@ -279,6 +279,8 @@ def test_a_deployment_equals_its_simulation(tmp_path, own_choices):
 
 def test_nodes_with_their_own_items_report_the_numbers_of_the_step(tmp_path, own_choices):
     run = deployed(grid_of(tmp_path, *VAE, "problem.client_test=0.2", loader="support.own_step:data"))
+    with pytest.raises(ConfigError, match="--loader"):
+        deployed(grid_of(tmp_path / "files", *VAE, node_data="items.npz"))
     assert run.metrics["personal_kl"].iloc[-1] == pytest.approx(run.metrics["kl"].iloc[-1])
 
 

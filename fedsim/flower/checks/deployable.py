@@ -8,6 +8,7 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.data.items import Items
 from fedsim.devices import Energy
 from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
 from fedsim.runs.choice_names import class_of
@@ -57,6 +58,11 @@ def check_min_sites(settings: DeploymentSettings, clients: int) -> None:
 def check_settings(assembly: Assembly, settings: DeploymentSettings) -> None:
     """Reject settings of a deployment that do not fit its run, with a ``ConfigError``."""
     check_min_sites(settings, assembly.clients)
+    if settings.node_data and isinstance(getattr(getattr(assembly.problem, "data", None), "train_x", None), Items):
+        raise ConfigError(
+            f"deployment.node_data={settings.node_data}: a file gives inputs and labels, but problem.step takes items; "
+            "name a function that returns each node's Dataset.from_items: --loader FILE:FUNCTION"
+        )
     if not settings.evaluate_only:
         return
     needs = {

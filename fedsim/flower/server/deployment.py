@@ -223,6 +223,11 @@ class Deployment(RemoteRun):
         self.attendance.count(self.pool.nodes)
         if self.settings.evaluate_only:
             self.stop("evaluate_only")
+            if isinstance(self.strategy, Peers):
+                logger.warning(
+                    "deployment.evaluate_only=true: all sites evaluate the one model of initial, so the personal "
+                    "metrics are not those of the peers' own models"
+                )
         super()._start()
         if self.samples_may_change:
             self.tasks.sums = None  # the weight of an update may change while it waits

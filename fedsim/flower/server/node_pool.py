@@ -52,7 +52,7 @@ from fedsim.client.sgd import MAX_STEPS
 from fedsim.communication import Channel
 from fedsim.core import __version__
 from fedsim.core.checks import LONGEST_SECONDS
-from fedsim.core.errors import SimulationError, one_line
+from fedsim.core.errors import SimulationError, one_line, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.core.special_cases import NOT_STRICT, OF_TASKS
 from fedsim.devices.step_terms import STEP_TIMES
@@ -575,6 +575,10 @@ class NodePool(Pool):
         error_code = reply.error.code if reply.has_error() else None
         if error_code in NO_REPLY:
             self._silent.add(node_id)
+            warn_once(
+                f"node {node_id} has not joined within deployment.ttl_seconds={self.settings.ttl_seconds:g}; raise it "
+                "if the site needs longer to finish a task, or to load its data and try the model"
+            )
         if node_id not in connected or error_code in (*NO_REPLY, ErrorCode.NODE_UNAVAILABLE):
             return None
         self.open_tasks.remove(node_id)

@@ -252,7 +252,7 @@ def _tensors(run: TrainedRun, interface: ModelInterface, best: bool, client: Any
         if not has_own_models:
             raise ConfigError(
                 f"--client={client}: {where} has no folder {folder.name}; runs with personalized models or peers write "
-                "it with checkpoint.own_models=true"
+                "it with checkpoint.own_models=true, when they are complete"
             )
         number = _client_number(run.clients, client, interface.absent_clients)
         if not (path := folder / f"{number}.safetensors").exists():
