@@ -28,8 +28,8 @@ from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumbe
 from fedsim.core.introspection import is_fedsim, signature
 from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
-from fedsim.runs.provenance.given_code import given_object
-from fedsim.runs.provenance.stale_modules import renew_if_stale
+from fedsim.runs.provenance.code.given_code import given_object
+from fedsim.runs.provenance.code.stale_modules import renew_if_stale
 from fedsim.runs.trust import check_import
 
 # ---- checking and calling ------------------------------------------------------------------------

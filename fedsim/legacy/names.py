@@ -545,7 +545,14 @@ _NINTH = (
     ("problems.gradients.layers", "problems.gradients.conversion", "damages_memory"),
 )
 
-_TENTH: tuple[tuple[str, ...], ...] = ()
+_TENTH = (
+    ("runs.provenance.given_code", "runs.provenance.code.given_code"),
+    ("runs.provenance.imported_files", "runs.provenance.code.imported_files"),
+    ("runs.provenance.stale_modules", "runs.provenance.code.stale_modules"),
+    ("sweeps.script_values", "runs.provenance.code.module_values"),
+    ("runs.provenance.identity", "runs.provenance.code.hashes", "source_hashes own_code file_version"),
+    ("runs.provenance.identity", "runs.provenance.code.hashes", "with_imported_code"),
+)
 
 
 class Row(NamedTuple):

@@ -42,9 +42,9 @@ from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defa
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
 from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
+from fedsim.runs.provenance.code.stale_modules import warn_of_stale_run
 from fedsim.runs.provenance.identity import config_of, identify, initial_identity
 from fedsim.runs.provenance.record import RecordMaker
-from fedsim.runs.provenance.stale_modules import warn_of_stale_run
 from fedsim.runs.provenance.traits import traits_of
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.results import Run

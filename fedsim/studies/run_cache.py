@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.runs import Run
-from fedsim.runs.provenance.given_code import is_given
+from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.identity import config_sha256
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places

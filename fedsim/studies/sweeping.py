@@ -11,7 +11,7 @@ from fedsim.core.shell import quoted
 from fedsim.report.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook
-from fedsim.runs.provenance.stale_modules import one_version
+from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.launch import without_main_script

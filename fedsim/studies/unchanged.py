@@ -11,7 +11,7 @@ import matplotlib
 from fedsim.core.files import read_text, write
 from fedsim.core.outputs import OUTPUT_LIST, is_output
 from fedsim.runs.grouping.cases import case_list
-from fedsim.runs.provenance.identity import source_hashes
+from fedsim.runs.provenance.code.hashes import source_hashes
 from fedsim.runs.provenance.named_files import file_sha256
 from fedsim.studies.result import FINAL, TUNING, StudyResult
 

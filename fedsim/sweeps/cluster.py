@@ -33,7 +33,7 @@ from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
 from fedsim.runs.parts import named_code
 from fedsim.runs.pause_marks import pause_status
-from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
+from fedsim.runs.provenance.code.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.identity import PROCESSOR, loads_other_data
 from fedsim.runs.results import format_seconds
 from fedsim.runs.storage.pause import Pause, PausedError

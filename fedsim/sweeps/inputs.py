@@ -16,8 +16,9 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import Problem
 from fedsim.runs import Run
 from fedsim.runs.parts import objects_of
-from fedsim.runs.provenance.identity import data_identity, file_version, identify, loads_other_data
-from fedsim.runs.provenance.imported_files import file_named
+from fedsim.runs.provenance.code.hashes import file_version
+from fedsim.runs.provenance.code.imported_files import file_named
+from fedsim.runs.provenance.identity import data_identity, identify, loads_other_data
 from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, rewritten_files
 from fedsim.sweeps.members import DATA_KEYS, data_key, initial_entry
 from fedsim.sweeps.shared_data import with_shared_data

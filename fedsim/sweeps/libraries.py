@@ -6,14 +6,12 @@ A library is what is installed or belongs to Python. An editable installation is
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import os
 import pickletools
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from importlib.abc import MetaPathFinder
-from importlib.util import resolve_name
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +19,7 @@ from typing_extensions import override
 
 from fedsim.core.introspection import is_user_code, modules_of, package_of
 from fedsim.runs.parts import objects_of, with_nested
+from fedsim.runs.provenance.code.imported_files import file_name, imports_of
 
 __all__: list[str] = []
 
@@ -54,18 +53,10 @@ def libraries_of(modules: Iterable[str]) -> list[str]:
             found[name] = None
             names.append(name.rpartition(".")[0])
             if file_of(name) and not _is_library(name):
-                names += _imported_by(name)
+                path = Path(file_of(name))
+                with contextlib.suppress(OSError):  # the file may have been renamed
+                    names += imports_of(file_name(name, path), path.read_bytes())
     return [name for name in found if _is_library(name)]
-
-
-def _imported_by(name: str) -> Iterator[str]:
-    with contextlib.suppress(OSError, SyntaxError, ValueError, ImportError):  # the file is compiled, or being edited
-        for node in ast.walk(ast.parse(Path(file_of(name)).read_bytes())):
-            if isinstance(node, ast.Import):
-                yield from (each.name for each in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                module = resolve_name("." * node.level + (node.module or ""), sys.modules[name].__package__)
-                yield from (module, *(f"{module}.{each.name}" for each in node.names))
 
 
 class SeenImports(MetaPathFinder):

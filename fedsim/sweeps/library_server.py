@@ -16,7 +16,7 @@ from typing import Any
 
 from fedsim.core.introspection import LIBRARIES, package_of
 from fedsim.runs.parts import named_code
-from fedsim.runs.provenance.given_code import GivenCode
+from fedsim.runs.provenance.code.given_code import GivenCode
 from fedsim.sweeps.fork_server import SERVER_ERRORS, ForkServer
 from fedsim.sweeps.import_checks import has_loaded, import_safely
 from fedsim.sweeps.libraries import libraries_of, modules_in

@@ -37,7 +37,8 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.preparation.prepare import starting_model
 from fedsim.runs.provenance.changes import setting_changes
-from fedsim.runs.provenance.given_code import GivenCode, given_code, receive
+from fedsim.runs.provenance.code.given_code import GivenCode, given_code, receive
+from fedsim.runs.provenance.code.module_values import lost_value, module_values
 from fedsim.runs.provenance.identity import (
     PROCESSOR,
     data_identity,
@@ -55,7 +56,6 @@ from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import only_limits, stored_kernel
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.outdated import Redo
-from fedsim.sweeps.script_values import lost_value, module_values
 from fedsim.sweeps.shared_data import with_shared_data
 from fedsim.sweeps.stops import OtherProcessorError
 

@@ -18,7 +18,7 @@ from fedsim.configuration.choices import extra_choices
 from fedsim.data.partitions import Dirichlet, Iid, Natural
 from fedsim.pool.ray import RayPool
 from fedsim.runs.grouping.corrections import correction_warnings
-from fedsim.runs.provenance.given_code import _Digest
+from fedsim.runs.provenance.code.given_code import _Digest
 
 X = torch.randn(60, 6, generator=torch.Generator().manual_seed(0))
 YES, CLASSES, NUMBERS = X[:, 0] > 0, X[:, :4].argmax(1), X.sum(1)

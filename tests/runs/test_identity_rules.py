@@ -18,7 +18,8 @@ from fedsim.data.partitions import PartitionFile
 from fedsim.runs import Run
 from fedsim.runs.provenance import identity
 from fedsim.runs.provenance.changes import changed_setting
-from fedsim.runs.provenance.imported_files import file_name, file_named, files_of_module, imported_files
+from fedsim.runs.provenance.code import hashes
+from fedsim.runs.provenance.code.imported_files import file_name, file_named, files_of_module, imported_files
 from fedsim.runs.provenance.named_files import file_entries
 from fedsim.runs.provenance.places import known_content, places_of, without_places
 from fedsim.runs.provenance.stored_files import edited_code, rewritten_files, stored_files
@@ -171,8 +172,8 @@ def test_the_hash_of_the_code_covers_the_package_its_kernel_and_its_strategies()
     files = {path.relative_to(ROOT).as_posix(): path for path in ROOT.glob("fedsim/**/*.[pch]*") if path.is_file()}
     files |= {f"fedsim/strategies/{path.name}": path for path in ROOT.glob("strategies/*.py")}
     expected = {name: sha256(path.read_text()) for name, path in files.items() if path.suffix in (".py", ".c", ".h")}
-    identity._fedsim_code.cache_clear(), identity._package_code.cache_clear()
-    assert identity.source_hashes([]) == expected
+    hashes._fedsim_code.cache_clear(), hashes._package_code.cache_clear()
+    assert hashes.source_hashes([]) == expected
 
 
 def test_an_edited_configuration_is_noticed_unless_its_new_hash_was_announced():
@@ -189,7 +190,7 @@ def test_comments_count_only_in_the_files_of_libraries():
     def versions(name):
         for text in ("x = 1", "x = 1  # why", "x = 2"):
             write({name: text})
-            version = identity.file_version(Path(name).absolute())
+            version = hashes.file_version(Path(name).absolute())
             assert version.sha256 == sha256(text)
             yield version.statements
 
@@ -199,11 +200,11 @@ def test_comments_count_only_in_the_files_of_libraries():
 def test_files_that_a_run_imports_later_are_added_to_its_identity():
     write({"late.py": "x = 1  # why", "more/__init__.py": "", "a.py": "x = 2"})
     with keeping(Snapshot()) as snapshot:
-        assert identity.with_imported_code(STORED) == STORED
+        assert hashes.with_imported_code(STORED) == STORED
         snapshot.imported |= {"late": "late.py", "a": "a.py"}
-        first = identity.with_imported_code(STORED)
+        first = hashes.with_imported_code(STORED)
         snapshot.imported["more"] = "more/__init__.py"
-        second = identity.with_imported_code(first)
+        second = hashes.with_imported_code(first)
     assert second == STORED | {
         "imported_code": {"late.py": sha256("x = 1  # why"), "more/__init__.py": sha256("")},
         "own_statements": {"a.py": "1", "b.py": "1", "late.py": sha256("x = 1"), "more/__init__.py": sha256("")},

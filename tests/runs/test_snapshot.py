@@ -18,9 +18,9 @@ from fedsim.configuration.constructors import locate
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.snapshot import Snapshot, Source, adopt_snapshot, current_snapshot, keeping
 from fedsim.pool.user_modules import DriversModules, pack_module
-from fedsim.runs.provenance.identity import own_code
-from fedsim.runs.provenance.imported_files import files_of_module
-from fedsim.runs.provenance.stale_modules import one_version
+from fedsim.runs.provenance.code.hashes import own_code
+from fedsim.runs.provenance.code.imported_files import files_of_module
+from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.classes import with_classes
 
 METHOD = """import fedsim

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.runs.provenance.given_code import given_code
+from fedsim.runs.provenance.code.given_code import given_code
 from fedsim.studies.classes import with_classes
 
 CELL = """

@@ -19,7 +19,7 @@ from fedsim import ConfigError, LocalSGD
 from fedsim.configuration.constructors import build
 from fedsim.core.errors import ListForNumberError
 from fedsim.optimizers import CosineDecay, ExponentialDecay, LinearDecay, RefinedDecay, RexDecay, Schedule, StepDecay
-from fedsim.runs.provenance.given_code import _Digest
+from fedsim.runs.provenance.code.given_code import _Digest
 from fedsim.runs.provenance.identity import config_sha256
 from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.fedavg import FedAvg

@@ -11,10 +11,9 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from fedsim.core.introspection import is_fedsim
 from fedsim.flower.messages import CODE
 from fedsim.runs.parts import named_code
-from fedsim.runs.provenance.imported_files import imported_files
+from fedsim.runs.provenance.code.imported_files import loaded_files
 
 __all__: list[str] = []
 
@@ -27,10 +26,7 @@ def code_hashes(config: Mapping[str, Any]) -> dict[str, str]:
     for _, name in named_code(config):
         while name and name not in sys.modules:
             name = name.rpartition(".")[0]
-        path = Path(getattr(sys.modules.get(name), "__file__", None) or "")
-        if not is_fedsim(name) and path.suffix == ".py" and path.is_file():
-            file = name.replace(".", "/") + ("/__init__.py" if path.stem == "__init__" else ".py")
-            files |= {file: path, **imported_files(file, path)}
+        files |= loaded_files(name)
     # Git may change the ends of lines on another system.
     return {name: hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest() for name, path in files.items()}
 

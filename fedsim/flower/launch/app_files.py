@@ -27,7 +27,7 @@ from fedsim.flower.launch.ignored_files import IgnoredFiles
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import named_code, sections
-from fedsim.runs.provenance.imported_files import imported_files
+from fedsim.runs.provenance.code.imported_files import imported_files
 
 PROJECT = "pyproject.toml"
 

@@ -8,14 +8,10 @@ resumed, it must have the same identity as before. :func:`identify` returns the 
 from __future__ import annotations
 
 import hashlib
-import json
-import os
 import platform
-import sys
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from importlib import metadata
-from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
@@ -23,14 +19,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim import core
 from fedsim.core import __version__
 from fedsim.core.arguments import OWN_PREFIX
 from fedsim.core.descriptions import CONVERTED, ordinary, readable_items
 from fedsim.core.gpu_keys import GPU_KEYS
-from fedsim.core.introspection import is_fedsim, is_user_code, is_users, modules_of, signature
+from fedsim.core.introspection import is_fedsim, signature
 from fedsim.core.process import arithmetic
-from fedsim.core.snapshot import current_snapshot, has_source, read_source
 from fedsim.data.dataset import Dataset
 from fedsim.legacy.hashes import without_later_groups, without_later_settings
 from fedsim.legacy.migrations import FORMAT
@@ -38,16 +32,13 @@ from fedsim.legacy.names import stored_name
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.own_data import data_of_base
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
-from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, named_code, objects_of, with_nested
+from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import implied_settings
-from fedsim.runs.provenance.given_code import given_definitions, is_given
-from fedsim.runs.provenance.imported_files import file_name, files_of_module, imported_files
+from fedsim.runs.provenance.code.hashes import _code_sha256, _fedsim_code, _package_code, own_code, with_imported_code
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
-from fedsim.runs.provenance.named_files import file_entries, file_sha256
+from fedsim.runs.provenance.named_files import file_entries, values_sha256
 from fedsim.runs.provenance.stored_files import (
-    IMPORTED,
     STATEMENTS,
-    CodeVersion,
     code_versions,
     edited_code,
     rewritten_files,
@@ -129,21 +120,6 @@ def identify(
     return with_imported_code(identity)
 
 
-def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an identity that also has the user's further files which the running command has imported so far."""
-    snapshot, known = current_snapshot(), code_versions(identity)
-    modules = (snapshot and snapshot.imported) or {}
-    files = {file_name(name, Path(path)): path for name, path in modules.items()}
-    new = {name: file_version(Path(path)) for name, path in files.items() if name not in known}
-    if not new:
-        return dict(identity)
-    return {
-        **identity,
-        IMPORTED: identity.get(IMPORTED, {}) | {name: each.sha256 for name, each in new.items()},
-        STATEMENTS: identity.get(STATEMENTS, {}) | {name: each.statements for name, each in new.items()},
-    }
-
-
 def parts_of(strategy: Any, problem: Any, system: Any) -> list[Any]:
     """Return the objects of a strategy, a problem and a system whose code determines the results."""
     return with_nested(objects_of(SimpleNamespace(strategy=strategy, problem=problem, system=system)))
@@ -215,12 +191,6 @@ def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dic
     return {**identity, "code": code, "code_sha256": _code_sha256(*code.items())}
 
 
-@lru_cache(maxsize=8)  # the runs of a study have the same hundreds of files
-def _code_sha256(*files: tuple[str, str]) -> str:
-    # The name of a notebook's data set depends on the order of a study's scenarios.
-    return _sha256_of({sha256 if is_given(name) else name: sha256 for name, sha256 in files})
-
-
 def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
     """Return versions, properties of the processor, and settings of the pool, by name."""
     entries = {key: identity.get(key) for key in ("fedsim", "python", *PROCESSOR)}
@@ -254,13 +224,9 @@ def _installed(name: str) -> str:
 # ---- configuration -------------------------------------------------------------------------------
 
 
-def _sha256_of(values: Mapping[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()
-
-
 def config_sha256(config: Mapping[str, Any]) -> str:
     """Return the hash of a configuration without the keys in ``EXECUTION_KEYS`` and without the path of the data."""
-    return _sha256_of(without_later_settings(hashed_settings(config)))
+    return values_sha256(without_later_settings(hashed_settings(config)))
 
 
 def implied_by(config: Mapping[str, Any], objects: Iterable[Any] = ()) -> dict[str, Any]:
@@ -272,7 +238,7 @@ def stored_sha256(run: Run) -> Any:
     """Return the hash of the configuration that fedsim has written for a run."""
     written, present = run.manifest.get("config_sha256"), config_sha256(run.config)
     # A user's class may have had one of the UNHASHED_SETTINGS before fedsim had it.
-    valid = present, _sha256_of(hashed_settings(run.config))
+    valid = present, values_sha256(hashed_settings(run.config))
     return present if written in valid or run.manifest.get(NEXT_CONFIG) in valid else written
 
 
@@ -348,7 +314,7 @@ def _tensor_as_yaml(tensor: Tensor) -> Any:
     if tensor.layout is not torch.strided:
         entries = tensor.detach().to_sparse().coalesce()
         parts = {"shape": tensor.shape, "indices": entries.indices(), "values": entries.values()}
-        return {"sha256": _sha256_of(_as_yaml(parts))}
+        return {"sha256": values_sha256(_as_yaml(parts))}
     if tensor.ndim == 0:
         return _as_yaml(tensor.item())
     return _as_yaml(tensor.detach().cpu().flatten().contiguous().view(torch.uint8).numpy())  # NumPy has no bfloat16
@@ -378,82 +344,6 @@ def shown_attributes(part: Any) -> dict[str, Any]:
         own = {name: each for name, each in own.items() if isinstance(each, PLAIN_TYPES)}
     attributes = sorted((found | own).items())
     return {name: value for name, value in attributes if not name.startswith("_") and is_setting(name, value)}
-
-
-# ---- hashes of code and models -------------------------------------------------------------------
-
-
-def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
-    """Return the hashes of all source files that determine the results, by names such as ``package/module.py``."""
-    return _fedsim_code() | {name: file_version(path).sha256 for name, path in _source_files(parts).items()}
-
-
-def own_code(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, CodeVersion]:
-    """Return the versions of all code outside fedsim that a run uses. The running command keeps them from now on."""
-    given = given_definitions([name for _, name in named_code(config)])
-    files = _source_files([*objects, *_named_modules(config)])
-    for module in sorted({module for each in given.values() for module in each.modules}):
-        files = files_of_module(module) | files
-    versions = {name: file_version(path) for name, path in files.items()}
-    return versions | {name: each.version for name, each in given.items()}
-
-
-def file_version(path: Path) -> CodeVersion:
-    """Return the version of a source file that the running command uses."""
-    if path.suffix == ".py" and is_user_code(str(path)):
-        source = read_source(path)
-        return CodeVersion(source.sha256, source.statements)
-    sha256 = file_sha256(path)  # a library may have hundreds of files, which are not worth parsing
-    return CodeVersion(sha256, sha256)
-
-
-def _source_files(parts: Iterable[Any]) -> dict[str, Path]:
-    """Return the source files outside fedsim that determine the results, by name.
-
-    These are the files of the modules that :func:`modules_of` returns for ``parts``, the user's files that these
-    import, and the files in the attribute ``source_files`` of a part, which it loads later.
-    """
-    parts = list(parts)
-    found: dict[str, Path] = {}
-    tried: set[tuple[str, str]] = set()
-    for name in modules_of(parts):
-        path = Path(getattr(sys.modules.get(name), "__file__", None) or "")
-        if is_fedsim(name) or path.suffix != ".py" or not has_source(str(path)):  # its file may have been renamed
-            continue
-        file = file_name(name, path)
-        found = {file: path, **imported_files(file, path, tried, anywhere=True)} | found
-    for part in parts:
-        files = getattr(part, "source_files", ())
-        if files:
-            root = Path(os.path.commonpath([path.parent for path in files])).parent
-            found |= {path.relative_to(root).as_posix(): path for path in files}
-    return {name: path for name, path in sorted(found.items()) if name not in _fedsim_code()}
-
-
-def _named_modules(config: Mapping[str, Any]) -> list[Any]:
-    """Return an object for each module of the user that a configuration names.
-
-    A function that returns a part, such as an ``nn.Sequential``, cannot be found from this part.
-    """
-    names = {dotted.rpartition(".")[0] for _, dotted in named_code(config)}
-    return [SimpleNamespace(__module__=name) for name in names if name in sys.modules and is_users(sys.modules[name])]
-
-
-@lru_cache(maxsize=1)  # files may be edited during a run, which does not change the imported modules
-def _fedsim_code() -> dict[str, str]:
-    """Return the hashes of fedsim's source files, by the names that they have in an installed package."""
-    package = Path(core.__file__).parents[1]
-    # In a checkout, the strategies are beside the package. In an installed package, they are inside.
-    strategies = package / "strategies" if (package / "strategies").is_dir() else package.parent / "strategies"
-    return _package_code() | {f"fedsim/strategies/{path.name}": file_sha256(path) for path in strategies.glob("*.py")}
-
-
-@lru_cache(maxsize=1)
-def _package_code() -> dict[str, str]:
-    package = Path(core.__file__).parents[1]
-    files = [path for path in package.rglob("*.py") if path.parent.name != "conf"]
-    files += package.glob("training/native/*.[ch]")
-    return {f"fedsim/{path.relative_to(package).as_posix()}": file_sha256(path) for path in files}
 
 
 def read_installation() -> None:

@@ -59,5 +59,9 @@ def file_sha256(path: Path) -> str:
 def _path_sha256(path: Path) -> str:
     """Return the hash of a file, or of all files in a folder."""
     files = [path] if path.is_file() else sorted(each for each in path.rglob("*") if each.is_file())
-    hashes = {str(each.relative_to(path)): file_sha256(each) for each in files}
-    return hashlib.sha256(json.dumps(hashes, sort_keys=True).encode()).hexdigest()
+    return values_sha256({str(each.relative_to(path)): file_sha256(each) for each in files})
+
+
+def values_sha256(values: Mapping[str, Any]) -> str:
+    """Return the hash of plain values by name, in any order."""
+    return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fedsim.runs.provenance.given_code import is_given
+from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.named_files import READERS
 from fedsim.runs.provenance.stored_files import code_versions, file_hashes
 from fedsim.runs.settings import find_setting

@@ -24,8 +24,9 @@ from fedsim.data.dataset import Dataset
 from fedsim.legacy.names import find_stored
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, owned_by
 from fedsim.runs.provenance.added_settings import implied_settings, with_present_names
-from fedsim.runs.provenance.given_code import given_object
-from fedsim.runs.provenance.identity import PREPARED, with_imported_code
+from fedsim.runs.provenance.code.given_code import given_object
+from fedsim.runs.provenance.code.hashes import with_imported_code
+from fedsim.runs.provenance.identity import PREPARED
 from fedsim.runs.settings import ABOUT, SETTINGS, command_line_key, find_setting, is_command, is_within
 from fedsim.simulation.selection import Selection
 from fedsim.strategy import Round

@@ -17,7 +17,6 @@ import pickle
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
-from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -25,8 +24,8 @@ import numpy as np
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.introspection import attributes_of, global_names, is_fedsim, is_user_code, is_users
-from fedsim.core.snapshot import has_source, read_source
-from fedsim.runs.provenance.imported_files import file_name, imported_files
+from fedsim.core.snapshot import read_source
+from fedsim.runs.provenance.code.imported_files import loaded_files
 from fedsim.runs.provenance.stored_files import CodeVersion
 
 _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
@@ -259,9 +258,6 @@ def _data_of(value: Any) -> tuple[Any, ...]:
 
 def _user_files(module: ModuleType) -> list[bytes]:
     """Return the content of a user's module and of the files that it imports; nothing for libraries and fedsim."""
-    file = getattr(module, "__file__", None) or ""
-    if not file.endswith(".py") or not is_users(module) or not has_source(file):
+    if not is_users(module):
         return []
-    path = Path(file)
-    name = file_name(module.__name__, path)
-    return [read_source(each).text for _, each in sorted({name: path, **imported_files(name, path)}.items())]
+    return [read_source(each).text for _, each in sorted(loaded_files(module.__name__).items())]

@@ -23,7 +23,7 @@ def imported_files(
         name: name of the file within the folder from which it is imported, such as ``package/module.py``.
         path: the file.
         tried: shared by calls for several files, so that each returns and reads only what earlier ones have not.
-        anywhere: also return her files in other folders, such as those of a package that she has installed as editable.
+        anywhere: also return the user's files in other folders, such as those of an editable package.
 
     Returns:
         The files by such names; none for a file of an installed package.
@@ -35,8 +35,9 @@ def imported_files(
     tried = set() if tried is None else tried
     while waiting:
         folder, importer = waiting.pop()
-        for stem in _imports(importer, read_source(f"{folder}/{importer}").text):
-            if (folder, stem) in tried:
+        for module in imports_of(importer, read_source(f"{folder}/{importer}").text):
+            stem = module.replace(".", "/")
+            if is_fedsim(module) or (folder, stem) in tried:
                 continue
             tried.add((folder, stem))
             root, files = folder, _files_at(folder, stem)
@@ -45,6 +46,15 @@ def imported_files(
             found |= {each: Path(root, each) for each in files}
             waiting += [(root, each) for each in files]
     return found
+
+
+def loaded_files(module: str, tried: set[tuple[str, str]] | None = None, anywhere: bool = False) -> dict[str, Path]:
+    """Return the file of a loaded module outside fedsim, and its :func:`imported_files`."""
+    path = Path(getattr(sys.modules.get(module), "__file__", None) or "")
+    if is_fedsim(module) or path.suffix != ".py" or not has_source(str(path)):  # its file may have been renamed
+        return {}
+    name = file_name(module, path)
+    return {name: path, **imported_files(name, path, tried, anywhere)}
 
 
 def file_name(module: str, path: Path) -> str:
@@ -95,13 +105,13 @@ def _root_of(package: str) -> str | None:
 
 
 @lru_cache(maxsize=1024)
-def _imports(name: str, source: bytes) -> frozenset[str]:
-    """Return what a file may import, as paths without suffix such as ``package/module``, with all their packages."""
+def imports_of(name: str, source: bytes) -> tuple[str, ...]:
+    """Return the modules that a file such as ``package/module.py`` may import, with all their packages."""
     try:
         modules = list(_named_modules(ast.parse(source), name.split("/")[:-1]))
     except (SyntaxError, ValueError):  # it is being edited, or is never imported
-        return frozenset()
-    return frozenset("/".join(each[: end + 1]) for each in modules if each[0] != "fedsim" for end in range(len(each)))
+        return ()
+    return tuple(dict.fromkeys(".".join(each[: end + 1]) for each in modules for end in range(len(each))))
 
 
 def _named_modules(tree: ast.AST, package: list[str]) -> Iterator[list[str]]:

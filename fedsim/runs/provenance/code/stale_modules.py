@@ -1,4 +1,4 @@
-"""Handles the user's modules whose files she has edited since her program has imported them."""
+"""Handles the user's modules whose files were edited since the program has imported them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from fedsim.core.snapshot import (
     read_source,
 )
 from fedsim.runs.loading import Warn, print_warning
-from fedsim.runs.provenance.imported_files import files_of_module
+from fedsim.runs.provenance.code.imported_files import files_of_module
 
 __all__: list[str] = []
 
@@ -78,7 +78,7 @@ def warn_if_replaced(definition: object, warn: Warn = print_warning) -> None:
 
 
 def warn_of_stale_run(parts: Iterable[object]) -> None:
-    """Warn if a run in the user's own process, which has these parts, uses earlier code than that of her files."""
+    """Warn if a run in the user's own process, which has these parts, uses earlier code than that of the files."""
     snapshot = current_snapshot()
     if snapshot is None or not snapshot.as_imported:
         return
@@ -124,7 +124,7 @@ _REIMPORTS: ContextVar[_Reimports | None] = ContextVar("reimports", default=None
 
 @contextlib.contextmanager
 def one_version(is_one_run: bool = False) -> Iterator[None]:
-    """Context of a command, which uses the user's files as they are at its start. Her own modules return afterwards."""
+    """Context of a command, which uses the user's files as they are at its start. Loaded modules return afterwards."""
     if _REIMPORTS.get() is not None:
         yield
         return

@@ -1,0 +1,112 @@
+"""Hashes the code that a run uses, which is that of the user and of fedsim."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from fedsim import core
+from fedsim.core.introspection import is_user_code, is_users, modules_of
+from fedsim.core.snapshot import current_snapshot, read_source
+from fedsim.runs.parts import named_code
+from fedsim.runs.provenance.code.given_code import given_definitions, is_given
+from fedsim.runs.provenance.code.imported_files import file_name, files_of_module, loaded_files
+from fedsim.runs.provenance.named_files import file_sha256, values_sha256
+from fedsim.runs.provenance.stored_files import IMPORTED, STATEMENTS, CodeVersion, code_versions
+
+__all__: list[str] = []
+
+
+def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an identity that also has the user's further files which the running command has imported so far."""
+    snapshot, known = current_snapshot(), code_versions(identity)
+    modules = (snapshot and snapshot.imported) or {}
+    files = {file_name(name, Path(path)): path for name, path in modules.items()}
+    new = {name: file_version(Path(path)) for name, path in files.items() if name not in known}
+    if not new:
+        return dict(identity)
+    return {
+        **identity,
+        IMPORTED: identity.get(IMPORTED, {}) | {name: each.sha256 for name, each in new.items()},
+        STATEMENTS: identity.get(STATEMENTS, {}) | {name: each.statements for name, each in new.items()},
+    }
+
+
+@lru_cache(maxsize=8)  # the runs of a study have the same hundreds of files
+def _code_sha256(*files: tuple[str, str]) -> str:
+    # The name of a notebook's data set depends on the order of a study's scenarios.
+    return values_sha256({sha256 if is_given(name) else name: sha256 for name, sha256 in files})
+
+
+def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
+    """Return the hashes of all source files that determine the results, by names such as ``package/module.py``."""
+    return _fedsim_code() | {name: file_version(path).sha256 for name, path in _source_files(parts).items()}
+
+
+def own_code(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, CodeVersion]:
+    """Return the versions of all code outside fedsim that a run uses. The running command keeps them from now on."""
+    given = given_definitions([name for _, name in named_code(config)])
+    files = _source_files([*objects, *_named_modules(config)])
+    for module in sorted({module for each in given.values() for module in each.modules}):
+        files = files_of_module(module) | files
+    versions = {name: file_version(path) for name, path in files.items()}
+    return versions | {name: each.version for name, each in given.items()}
+
+
+def file_version(path: Path) -> CodeVersion:
+    """Return the version of a source file that the running command uses."""
+    if path.suffix == ".py" and is_user_code(str(path)):
+        source = read_source(path)
+        return CodeVersion(source.sha256, source.statements)
+    sha256 = file_sha256(path)  # a library may have hundreds of files, which are not worth parsing
+    return CodeVersion(sha256, sha256)
+
+
+def _source_files(parts: Iterable[Any]) -> dict[str, Path]:
+    """Return the source files outside fedsim that determine the results, by name.
+
+    These are the files of the modules that :func:`modules_of` returns for ``parts``, the user's files that these
+    import, and the files in the attribute ``source_files`` of a part, which it loads later.
+    """
+    parts = list(parts)
+    found: dict[str, Path] = {}
+    tried: set[tuple[str, str]] = set()
+    for name in modules_of(parts):
+        found = loaded_files(name, tried, anywhere=True) | found
+    for part in parts:
+        files = getattr(part, "source_files", ())
+        if files:
+            root = Path(os.path.commonpath([path.parent for path in files])).parent
+            found |= {path.relative_to(root).as_posix(): path for path in files}
+    return {name: path for name, path in sorted(found.items()) if name not in _fedsim_code()}
+
+
+def _named_modules(config: Mapping[str, Any]) -> list[Any]:
+    """Return an object for each module of the user that a configuration names.
+
+    A function that returns a part, such as an ``nn.Sequential``, cannot be found from this part.
+    """
+    names = {dotted.rpartition(".")[0] for _, dotted in named_code(config)}
+    return [SimpleNamespace(__module__=name) for name in names if name in sys.modules and is_users(sys.modules[name])]
+
+
+@lru_cache(maxsize=1)  # files may be edited during a run, which does not change the imported modules
+def _fedsim_code() -> dict[str, str]:
+    """Return the hashes of fedsim's source files, by the names that they have in an installed package."""
+    package = Path(core.__file__).parents[1]
+    # In a checkout, the strategies are beside the package. In an installed package, they are inside.
+    strategies = package / "strategies" if (package / "strategies").is_dir() else package.parent / "strategies"
+    return _package_code() | {f"fedsim/strategies/{path.name}": file_sha256(path) for path in strategies.glob("*.py")}
+
+
+@lru_cache(maxsize=1)
+def _package_code() -> dict[str, str]:
+    package = Path(core.__file__).parents[1]
+    files = [path for path in package.rglob("*.py") if path.parent.name != "conf"]
+    files += package.glob("training/native/*.[ch]")
+    return {f"fedsim/{path.relative_to(package).as_posix()}": file_sha256(path) for path in files}
