@@ -10,16 +10,15 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs import Run, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.loading import MARKER
-from fedsim.runs.provenance.changes import setting_changes
-from fedsim.runs.provenance.identity import differences, with_files_of
+from fedsim.runs.provenance.ingredients import Difference
 from fedsim.runs.storage.directory import InUseError, check_free, in_use, resume_command
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import Action, identity_beside, only_processor_differs
+from fedsim.sweeps.inputs import Planned
+from fedsim.sweeps.members import Action
 
 __all__: list[str] = []
 
 
-class _Difference(NamedTuple):
+class _Objection(NamedTuple):
     """How a stored run differs from the planned one, and whether ``fedsim resume`` then needs ``--allow-changes``."""
 
     text: str
@@ -46,8 +45,9 @@ def action_for_run(assembly: Assembly) -> Action:
         stored = load(path) if is_complete(path) else load_unfinished(path)
     except FedsimError as error:
         raise ConfigError(f"{refusal}; {error}") from None
-    if difference := _difference(stored, assembly):
-        raise ConfigError(f"{refusal}; its run {difference.text}; {_advice(stored, path, difference)}")
+    difference = Difference(stored, Planned.of(assembly))
+    if objection := _objection(stored, difference):
+        raise ConfigError(f"{refusal}; its run {objection.text}; {_advice(stored, path, objection)}")
     if stored.finished:
         return Action.SKIP
     if assembly.strategy.no_checkpoint_reason is not None:
@@ -56,28 +56,26 @@ def action_for_run(assembly: Assembly) -> Action:
     return Action.RESUME
 
 
-def _difference(stored: Run, assembly: Assembly) -> _Difference | None:
-    """Return how a stored run differs from the planned one, by the comparison of sweeps; None if it does not."""
+def _objection(stored: Run, difference: Difference) -> _Objection | None:
+    """Return why a stored run cannot stand for the planned one; None if it can."""
     if stored.manifest.get("clock") == "wall":
-        return _Difference("is a deployment")
-    identity = identity_beside(stored, assembly)
-    if settings := setting_changes(stored, assembly.config, identity):
-        return _Difference(f"has other settings ({settings[0]})")
-    identity = with_files_of(stored.manifest, identity)
-    changed = "; ".join(differences(stored.manifest, identity))
-    if changed and not only_processor_differs(stored.manifest, identity):
-        return _Difference(f"was made with other code or versions ({changed})", needs_flag=True)
+        return _Objection("is a deployment")
+    if settings := difference.settings.settings:
+        return _Objection(f"has other settings ({settings[0]})")
+    changed = "; ".join(difference.texts())
+    if changed and not difference.only_processor:
+        return _Objection(f"was made with other code or versions ({changed})", needs_flag=True)
     if changed and not stored.finished:  # the spare jobs of an array may get any node
         text = f"was started on another processor ({changed}), which Slurm's --constraint can request"
-        return _Difference(text, needs_flag=True)
-    if Inputs().has_other_data(assembly.config, assembly.choices, stored):
-        return _Difference("was made with other data")
+        return _Objection(text, needs_flag=True)
+    if difference.has_other_data:
+        return _Objection("was made with other data")
     return None
 
 
-def _advice(stored: Run, path: Path, difference: _Difference) -> str:
+def _advice(stored: Run, path: Path, objection: _Objection) -> str:
     if stored.finished:
         return f"it is complete, and {resume_command(path)} can only extend it if it has checkpoint.keep_final=true"
-    if difference.needs_flag:
+    if objection.needs_flag:
         return f"to continue it nevertheless: {resume_command(path)} --allow-changes"
     return f"to continue it with its own settings and data: {resume_command(path)}"

@@ -552,6 +552,9 @@ _TENTH = (
     ("sweeps.script_values", "runs.provenance.code.module_values"),
     ("runs.provenance.identity", "runs.provenance.code.hashes", "source_hashes own_code file_version"),
     ("runs.provenance.identity", "runs.provenance.code.hashes", "with_imported_code"),
+    ("runs.provenance.identity", "runs.provenance.ingredients", "OF_MODULE MAXIMUM_FILES same_data loads_other_data"),
+    ("runs.provenance.identity", "retired.identities", "differences with_files_of"),
+    ("sweeps.members", "sweeps.inputs", "DATA_KEYS data_key initial_entry"),
 )
 
 

@@ -36,7 +36,7 @@ from fedsim.studies.study import Method, Study, distinct_points, point_key, poin
 from fedsim.studies.trust import WaryComposer
 from fedsim.studies.values import value_text
 from fedsim.sweeps.checks import RunChecks
-from fedsim.sweeps.members import data_key
+from fedsim.sweeps.inputs import data_key
 from fedsim.sweeps.naming import member_key
 from fedsim.sweeps.other_seeds import without_seed
 from fedsim.sweeps.shared_settings import Fitted, fit, key_of

@@ -1,7 +1,6 @@
 """The stored runs of a study as a cache: a planned run gets the stored one that is made of the same content.
 
-:mod:`fedsim.sweeps.inputs` compares one planned run with one stored run. This module chooses the folders, and moves
-runs between the stages and ``.outdated``.
+This module chooses the folders, and moves runs between the stages and ``.outdated``.
 """
 
 from __future__ import annotations
@@ -9,23 +8,25 @@ from __future__ import annotations
 import hashlib
 import os
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any
 
+from typing_extensions import override
+
 from fedsim.runs import Run
 from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.identity import config_sha256
+from fedsim.runs.provenance.ingredients import Difference, Identity, Ingredients, State
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places
-from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, file_hashes, stored_files
+from fedsim.runs.provenance.stored_files import code_versions, file_hashes, stored_files
 from fedsim.runs.storage.recompute import home
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING
 from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import Inputs, data_names, edited_files, present_version
-from fedsim.sweeps.members import DATA_KEYS
+from fedsim.sweeps.inputs import DATA_KEYS, Inputs, Planned
 from fedsim.sweeps.naming import existing_names, member_key
 from fedsim.sweeps.outdated import announce, bring_back, earlier_runs, is_written, readable_runs, set_aside
 
@@ -57,58 +58,43 @@ def _data_settings(config: Mapping[str, Any]) -> str:
     return config_sha256({key: blank.get(key) for key in DATA_KEYS})
 
 
-class _PresentInputs:
-    """All inputs of a study's runs, by which it also judges the stored runs that it does not plan.
+class _Successor(Ingredients):
+    """The inputs of a study that take the place of those of a stored run, which the study need not plan.
 
-    It never builds the parts of a stored run, whose settings may name any code.
+    The parts of the stored run are never built, because its settings may name any code.
+
+    Attributes:
+        has_its_data: whether a planned run has the stored run's data.
     """
 
-    def __init__(self, inputs: Inputs, runs: Iterable[PlannedRun]) -> None:
-        self._inputs = inputs
-        self._code: dict[str, CodeVersion] = {}
-        self._hashes: set[Any] = set()
-        """Those of data and named files."""
-        self._paths: dict[str, set[str]] = {}
-        """The paths of named files, by the key of their hash."""
-        self._readers: dict[str, dict[Any, PlannedRun]] = {}
-        """A run for each path of data, by :func:`_data_settings`."""
-        for run in runs:
-            identity = inputs.of(run.config, run.choices)
-            self._code |= code_versions(identity)
-            self._hashes |= {loaded_sha256(identity), *file_hashes(identity).values()}
-            for key, path in identity["files"].items():
-                self._paths.setdefault(key, set()).add(path)
-            self._readers.setdefault(_data_settings(run.config), {})[identity["data_path"]] = run
+    def __init__(self, stored: Run, planned: Sequence[Planned]) -> None:
+        self.has_its_data = loaded_sha256(stored.manifest) in {
+            None,
+            *(loaded_sha256(each.identity) for each in planned),
+        }
+        readers = {}
+        if not self.has_its_data:
+            settings = _data_settings(stored.config)
+            readers = {each.identity["data_path"]: each for each in planned if _data_settings(each.config) == settings}
+        data_path = next(iter(_successors(stored.manifest.get("data_path"), readers)), "")
+        self._reader = readers.get(data_path)
+        paths = {key: path for key, _, path in stored_files(stored)}
+        super().__init__(stored.config, {"data_path": data_path, "files": paths})
+        for each in planned:
+            self.code |= each.code
+        for key, sha256 in file_hashes(stored.manifest).items():
+            hashes = {each.identity["files"].get(key): each.files[key] for each in planned if key in each.files}
+            if any(sha256 in each.files.values() for each in planned):
+                self.files[key] = sha256
+            elif key in paths and (found := _successors(paths[key], hashes)):
+                self.files[key] = hashes[found[0]]
 
-    def are_all_in(self, run: Run) -> bool:
-        """Return whether every input of a stored run is known to be a present one."""
-        hashes = {loaded_sha256(run.manifest), *file_hashes(run.manifest).values()} - {None}
-        used = code_versions(run.manifest)
-        # A library may import a file that it has generated, which cannot be found again.
-        needed = [
-            name for name in used if name in run.manifest.get("own_code", ()) or present_version(name, self._code)
-        ]
-        return hashes <= self._hashes and all(self._has_code(name, used[name]) for name in needed)
-
-    def edited_since(self, run: Run) -> list[str]:
-        """Return the inputs of a stored run that have been replaced. Those that the study does not know are none."""
-        used = code_versions(run.manifest)
-        names = [name for name in edited_files(run.manifest, self._code) if not self._has_code(name, used[name])]
-        for key, sha256, path in stored_files(run):
-            if sha256 not in self._hashes and _successors(path, self._paths.get(key, ())):
-                names.append(path)
-        if loaded_sha256(run.manifest) not in self._hashes:
-            readers = self._readers.get(_data_settings(run.config), {})
-            for path in _successors(run.manifest.get("data_path"), readers)[:1]:
-                if self._inputs.has_other_data(readers[path].config, readers[path].choices, run):
-                    names += data_names(readers[path].config, names)
-        return sorted(set(names))
-
-    def _has_code(self, name: str, used: CodeVersion) -> bool:
-        if is_given(name):  # a data set may have another name now
-            return any(map(used.matches, self._code.values()))
-        present = present_version(name, self._code)
-        return present is not None and used.matches(present)
+    @override
+    def data(self, stored: Run) -> Iterator[Identity]:
+        if self._reader is None:  # there is nothing to compare, as with data that are drawn
+            yield {"data_depends_on_seed": True}
+        else:
+            yield from self._reader.data(stored)
 
 
 def _successors(path: Any, present: Iterable[Any]) -> list[Any]:
@@ -143,7 +129,8 @@ class RunCache:
 
     def __init__(self, plan: Plan, folder: Path, allow_changes: bool) -> None:
         self.inputs = Inputs()
-        self._present = _PresentInputs(self.inputs, _sample_of(plan))
+        distinct = {id(self.inputs.of(run.config, run.choices)): run for run in _sample_of(plan)}
+        self._planned = [self.inputs.planned(run.config, run.choices) for run in distinct.values()]
         self.inputs.forget_data()
         self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
         self._stored = readable_runs(path for stage in (TUNING, FINAL) for path in sorted(folder.glob(f"{stage}/*")))
@@ -153,8 +140,22 @@ class RunCache:
     def update(self) -> None:
         """Set aside the runs of replaced inputs, bring back those of the present inputs, and say so in one line."""
         if not self._allow_changes:
-            edited = {path: self._present.edited_since(run) for path, run in self._stored.items()}
+            edited = {path: self._replaced_inputs(run) for path, run in self._stored.items()}
             self._exchange({path: names for path, names in edited.items() if names})
+
+    def difference(self, run: PlannedRun, stored: Run) -> Difference:
+        """Return how a stored run differs from a planned one."""
+        return Difference(stored, self.inputs.planned(run.config, run.choices))
+
+    def _replaced_inputs(self, stored: Run) -> list[str]:
+        return Difference(stored, _Successor(stored, self._planned)).inputs()
+
+    def _has_present_inputs(self, stored: Run) -> bool:
+        """Return whether the study has every input of a stored run."""
+        successor = _Successor(stored, self._planned)
+        difference = Difference(stored, successor)
+        lacks_definitions = any(is_given(name) for name, state in difference.code.items() if state is State.UNKNOWN)
+        return successor.has_its_data and not (difference.edits or difference.files or lacks_definitions)
 
     def _exchange(self, outdated: Mapping[Path, Sequence[str]]) -> None:
         outdated = {path: names for path, names in outdated.items() if not is_written(path)}
@@ -176,7 +177,7 @@ class RunCache:
         if not (earlier := earlier_runs(self._folder, stage)):
             return []
         keys = {_stored_key(run) for path, run in self._stored.items() if path.parent == folder}
-        for run in filter(self._present.are_all_in, earlier):
+        for run in filter(self._has_present_inputs, earlier):
             assert run.path is not None
             path = folder / run.path.name
             if _stored_key(run) not in keys and not path.exists():
@@ -204,7 +205,7 @@ class RunCache:
                 paths.append(home(same[0]))
                 continue
             # A run whose inputs are all present ones belongs to another scenario.
-            old = {path: names for path, names in changes.items() if not self._present.are_all_in(self._stored[path])}
+            old = {path: names for path, names in changes.items() if not self._has_present_inputs(self._stored[path])}
             if old and self._allow_changes:
                 paths.append(home(next(iter(old))))
                 self.kept.add(paths[-1])
@@ -218,7 +219,7 @@ class RunCache:
 
     def _changes(self, run: PlannedRun, path: Path) -> list[str]:
         stored = self._stored.get(path)
-        return [] if stored is None else self.inputs.changed(run.config, run.choices, stored)
+        return [] if stored is None else self.difference(run, stored).inputs()
 
     def _has_places_of(self, run: PlannedRun, path: Path) -> bool:
         """Return whether a stored run has read each input of a planned one at the same place, or the same content."""

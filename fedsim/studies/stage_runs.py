@@ -10,7 +10,6 @@ from fedsim.runs import Run, is_complete, load
 from fedsim.runs.grouping.corrections import release_number
 from fedsim.runs.loading import Warn
 from fedsim.runs.pause_marks import PRUNED, mark_pause
-from fedsim.runs.provenance.identity import with_files_of
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.launch import complete_runs, folders_of
 from fedsim.studies.plan import Plan, PlannedRun
@@ -74,11 +73,12 @@ class StageRuns:
     def warn_of_other_code(self) -> None:
         """Name the runs that were not made with the present code. Call this once, after the last sweep."""
         stage = self.folder.name
-        changed = {
-            self.folder / each.name: self._cache.inputs.changed(each.config, each.choices, self._results[each.name])
+        differences = {
+            self.folder / each.name: self._cache.difference(each, self._results[each.name])
             for each in self._placed.values()
             if each.name in self._results
         }
+        changed = {path: each.inputs() for path, each in differences.items()}
         self._cache.inputs.forget_data()
         if kept := {path: names for path, names in changed.items() if names and path in self._cache.kept}:
             self._warn(f"{stage}: {describe(kept)}; to use the present files, leave out --allow-changes")
@@ -87,7 +87,7 @@ class StageRuns:
                 f"{stage}: {describe(late)}, which changed during the study or differs on another machine; run the "
                 "study again"
             )
-        if older := [run for run in self._results.values() if _has_other_fedsim(run)]:
+        if older := [self._results[path.name] for path, each in differences.items() if each.has_other_fedsim]:
             versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}, key=release_number))
             unknown = any("own_code" not in run.manifest for run in older)
             self._warn(
@@ -133,11 +133,6 @@ class StageRuns:
         lost = [name for name in names.values() if name not in by_folder and self.folder / name not in self.left]
         self.failed |= {name: f"{self.folder.name}/{name}" for name in lost}
         return {planned: by_folder[name] for planned, name in names.items() if name in by_folder}
-
-
-def _has_other_fedsim(run: Run) -> bool:
-    """Return whether a run was made with other source files of fedsim than the present ones."""
-    return bool(with_files_of(run.manifest, {"code": {}}).get("code_sha256") != run.manifest.get("code_sha256"))
 
 
 def _continued(run: PlannedRun) -> PlannedRun:

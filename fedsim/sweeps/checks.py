@@ -13,14 +13,14 @@ from fedsim.core.errors import ConfigError
 from fedsim.runs import print_warning
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
-from fedsim.runs.provenance.identity import config_sha256
+from fedsim.runs.provenance.ingredients import Difference
 from fedsim.runs.reference import prepare_training
 from fedsim.runs.simulate import check_final_state, check_own_models
 from fedsim.runs.storage.summary import allowance_of
 from fedsim.runs.trust import foreign_code
 from fedsim.simulation.program import ServerProgram
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import Action, MemberRunner, data_key, next_action
+from fedsim.sweeps.inputs import Inputs, data_key
+from fedsim.sweeps.members import Action, MemberRunner, next_action
 from fedsim.sweeps.outdated import Redo, is_written, readable_runs, runs_once_at
 from fedsim.sweeps.stops import OtherProcessorError, Stop
 
@@ -115,16 +115,16 @@ class RunChecks(Inputs):
 
     def _after_redo(self, assembly: Assembly, path: Path, redo: Redo) -> Path | None:
         """Note the moves for a folder. Return where its stored run is until then; None if it will have none."""
-        config, choices = assembly.config, assembly.choices
+        planned = self.planned(assembly.config, assembly.choices)
         if stored := readable_runs([path]).get(path):
-            if is_written(path) or not (names := self.changed(config, choices, stored)):
+            if is_written(path) or not (names := Difference(stored, planned).inputs()):
                 return path
             redo.outdated[path] = names
         elif os.path.lexists(path):
             return path
         for earlier in runs_once_at(path):
-            has_settings = earlier.manifest.get("config_sha256") == config_sha256(config)
-            if earlier.path and has_settings and not assembly.overwrite and not self.changed(config, choices, earlier):
+            difference = Difference(earlier, planned)
+            if earlier.path and not assembly.overwrite and difference.has_same_config and not difference.inputs():
                 redo.returning[path] = earlier.path
                 return earlier.path
         return None if stored else path

@@ -28,18 +28,18 @@ from fedsim.core.snapshot import Snapshot, adopt_snapshot, current_snapshot
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
 from fedsim.pool.nodes import NodeWait
-from fedsim.runs import load
+from fedsim.runs import Run, load
 from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
 from fedsim.runs.parts import named_code
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.provenance.code.given_code import GivenCode, given_code, receive
-from fedsim.runs.provenance.identity import PROCESSOR, loads_other_data
+from fedsim.runs.provenance.ingredients import THE_DATA, Difference
 from fedsim.runs.results import format_seconds
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import THE_DATA, Inputs
+from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.members import Action, next_action
 from fedsim.sweeps.stops import Stop, StoppedError
 
@@ -189,15 +189,11 @@ def _check_head(head: str, this_node: tuple[str, int]) -> None:
 
 def _other_inputs(run: ClusterRun, manifest: Mapping[str, Any], inputs: Inputs) -> list[str]:
     """Return what was different on the node that has made a run, given its manifest."""
-    names, here = inputs.changed_files(run.config, run.choices, manifest), inputs.of(run.config, run.choices)
-    has_other_data = loads_other_data(manifest, here)
+    difference = Difference(Run(None, dict(run.config), dict(manifest)), inputs.planned(run.config, run.choices))
     # Data that are computed from the seed may have other last bits on another processor.
-    if here["data_depends_on_seed"] and all(here[key] == manifest.get(key) for key in PROCESSOR):
-        problem = inputs.problem_of(inputs.assembly(run.config, run.choices))
-        has_other_data |= problem.data_sha256() != manifest.get("data_sha256")
-    if has_other_data:
-        names.append(THE_DATA)
-    return names
+    if difference.has_other_data or (not difference.has_other_processor and difference.draws_other_data):
+        return [*difference.edits, THE_DATA]
+    return difference.edits
 
 
 class _Returned(NamedTuple):

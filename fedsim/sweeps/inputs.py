@@ -1,26 +1,26 @@
-"""What a run is made of: its settings, and the content of the user's code, her data and the files that settings name.
-
-:meth:`Inputs.changed` is the one rule by which studies, ``--redo`` and clusters decide whether a stored run is the run
-that the present command would make. Paths, comments, and the versions of fedsim and its libraries do not count.
-"""
+"""Computes what the planned runs of a command are made of, so that they can be compared with stored runs."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Any
+
+from typing_extensions import override
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError
 from fedsim.legacy.old_runs.sweeps import Readings
-from fedsim.problems import Problem
+from fedsim.problems import LabelledProblem, Problem
 from fedsim.runs import Run
+from fedsim.runs.limits import has_final_state
 from fedsim.runs.parts import objects_of
-from fedsim.runs.provenance.code.hashes import file_version
-from fedsim.runs.provenance.code.imported_files import file_named
-from fedsim.runs.provenance.identity import data_identity, identify, loads_other_data
-from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, rewritten_files
-from fedsim.sweeps.members import DATA_KEYS, data_key, initial_entry
+from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.identity import config_sha256, data_identity, identify, initial_identity
+from fedsim.runs.provenance.ingredients import Identity, Ingredients
+from fedsim.runs.provenance.record import RecordMaker
+from fedsim.runs.storage.resuming import stored_kernel
 from fedsim.sweeps.shared_data import with_shared_data
 
 __all__: list[str] = []
@@ -28,7 +28,8 @@ __all__: list[str] = []
 Config = Mapping[str, Any]
 Choices = Mapping[str, str]
 
-THE_DATA = "the data"
+DATA_KEYS = ("problem", "data", "partition", "model", "clients", "initial")
+"""The settings on which the data of a run depend, apart from its seed."""
 
 
 class Inputs:
@@ -85,49 +86,77 @@ class Inputs:
         self.readings.choose(assembly, None)
         return assembly
 
-    def changed(self, config: Config, choices: Choices, stored: Run) -> list[str]:
-        """Return the names of the inputs of which a stored run has used another version than a new one would."""
-        names = self.changed_files(config, choices, stored.manifest)
-        if self.has_other_data(config, choices, stored):
-            names += data_names(config, names)
-        return names
-
-    def changed_files(self, config: Config, choices: Choices, manifest: Mapping[str, Any]) -> list[str]:
-        """Return the code and the named files among the :meth:`changed` inputs."""
-        present = self.of(config, choices)
-        return sorted(edited_files(manifest, code_versions(present)) + rewritten_files(manifest, present))
-
-    def has_other_data(self, config: Config, choices: Choices, stored: Run) -> bool:
-        """Return whether the data of a run differ from those of a stored run, when they are read in the same way."""
-        if not loads_other_data(stored.manifest, self.of(config, choices)):
-            return False
-        assembly = Assembly({**config, "out": None, "overwrite": False}, choices)
-        self.readings.choose(assembly, stored.path)
-        return loads_other_data(stored.manifest, self.data_of(assembly))
+    def planned(self, config: Config, choices: Choices) -> Planned:
+        """Return what a run would be made of."""
+        return Planned(config, choices, self.of(config, choices), self)
 
 
-def data_names(config: Config, other_names: list[str]) -> list[str]:
-    """Return how a message names changed data. Those without a path come from code, which may be named already."""
-    if path := config["data"].get("path"):
-        return [f"{THE_DATA} in {path}"]
-    return [] if other_names else [THE_DATA]
+class Planned(Ingredients):
+    """The ingredients of a run that is not prepared. ``identity`` has its code and files, and may have its data."""
+
+    def __init__(self, config: Config, choices: Choices, identity: Identity, inputs: Inputs) -> None:
+        super().__init__(config, identity)
+        self._choices, self._inputs = choices, inputs
+
+    @classmethod
+    def of(cls, assembly: Assembly, data: Identity | None = None) -> Planned:
+        """Return the ingredients of a run whose parts are built, without loading its data."""
+        identity = identify(assembly.config, assembly.choices, objects_of(assembly)) | initial_entry(assembly)
+        planned = cls(assembly.config, assembly.choices, {**(data or {}), **identity}, Inputs())
+        planned._assembly = assembly
+        return planned
+
+    @cached_property
+    def _assembly(self) -> Assembly:
+        return self._inputs.assembly(self.config, self._choices)
+
+    @override
+    def settings(self) -> Identity:
+        record = RecordMaker(self._assembly, self.config).entries(self.config)
+        return {**self.identity, **record, "config_sha256": config_sha256(self.config)}
+
+    @override
+    def data(self, stored: Run) -> Iterator[Identity]:
+        if "data_sha256" in self.identity:
+            yield self.identity
+        else:
+            yield self._inputs.of(self.config, self._choices)
+        assembly = Assembly({**self.config, "out": None, "overwrite": False}, self._choices)
+        self._inputs.readings.choose(assembly, stored.path)
+        yield self._inputs.data_of(assembly)
+
+    @override
+    def drawn_data(self) -> Identity:
+        return data_identity(self._inputs.problem_of(self._inputs.assembly(self.config, self._choices)))
+
+    @override
+    def environment(self, stored: Run) -> dict[str, Any]:
+        pool = self._assembly.pool
+        with stored_kernel(pool, None if stored.finished and not has_final_state(stored) else stored.path):
+            return {**super().environment(stored), **pool.identity()}
 
 
-def present_version(name: str, known: Mapping[str, CodeVersion]) -> CodeVersion | None:
-    """Return the version of a name in a run's ``own_code`` that the command uses; None if there is no such code.
+def data_key(assembly: Assembly) -> str:
+    """Return the key of a run's data in a cache: the settings on which the data depend, and their reading.
 
-    ``known`` has the code of the command's runs. A stored run may have imported further files.
+    The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
     """
-    if name in known:
-        return known[name]
-    path = file_named(name)
-    return None if path is None else file_version(path)
+    settings = [assembly.config[key] for key in DATA_KEYS]
+    own = getattr(assembly.problem, "_reading", None)
+    reading = getattr(assembly.problem, "given_encoding", None), type(own), own and own.orders_clients
+    keeps_layers = any(rule.keeps_all_layers for rule in assembly.strategy.jobs.values())
+    return repr([*settings, *reading, keeps_layers])
 
 
-def edited_files(manifest: Mapping[str, Any], known: Mapping[str, CodeVersion]) -> list[str]:
-    """Return the names in the ``own_code`` of a stored run whose :func:`present_version` is another one."""
-    versions = code_versions(manifest).items()
-    return [name for name, used in versions if not used.matches(present_version(name, known) or used)]
+def initial_entry(assembly: Assembly) -> dict[str, str]:
+    """Return the entry of a run's identity for the setting ``initial``; nothing without this setting."""
+    if assembly.initial is None:
+        return {}
+    other = Assembly(assembly.config, assembly.choices)  # the run's own problem is prepared when it runs
+    if isinstance(assembly.problem, LabelledProblem) and isinstance(other.problem, LabelledProblem):
+        other.problem.given_encoding = assembly.problem.given_encoding
+    other.prepare()
+    return initial_identity(other.problem, starting_model(other.initial, other.problem))
 
 
 def _without_numbers(settings: Any) -> Any:

@@ -32,28 +32,20 @@ from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.limits import has_final_state
-from fedsim.runs.loading import MARKER
-from fedsim.runs.parts import objects_of
+from fedsim.runs.loading import MARKER, Warn
 from fedsim.runs.pause_marks import pause_status
-from fedsim.runs.preparation.prepare import starting_model
-from fedsim.runs.provenance.changes import setting_changes
 from fedsim.runs.provenance.code.given_code import GivenCode, given_code, receive
 from fedsim.runs.provenance.code.module_values import lost_value, module_values
 from fedsim.runs.provenance.identity import (
-    PROCESSOR,
     data_identity,
-    differences,
-    identify,
-    initial_identity,
-    loads_other_data,
-    with_files_of,
+    data_path,
 )
-from fedsim.runs.provenance.record import RecordMaker
-from fedsim.runs.provenance.stored_files import edited_code, rewritten_files
+from fedsim.runs.provenance.ingredients import Difference
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.runs.storage.recompute import announce, predecessor
-from fedsim.runs.storage.resuming import only_limits, stored_kernel
+from fedsim.runs.storage.resuming import only_limits
+from fedsim.sweeps.inputs import Planned, data_key
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.outdated import Redo
 from fedsim.sweeps.shared_data import with_shared_data
@@ -64,9 +56,6 @@ if TYPE_CHECKING:
 
 GRID_SWEEPERS = ("fedsim", "basic")
 """The sweepers that run all combinations of the given values. All others search for the best values."""
-
-DATA_KEYS = ("problem", "data", "partition", "model", "clients", "initial")
-"""The settings on which the data of a run depend, apart from its seed."""
 
 
 def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> Assembly:
@@ -86,18 +75,6 @@ def check_member(config: DictConfig, data_cache: dict[str, dict[str, Any]]) -> A
         assembly.prepare()
         data_cache[key] = data_identity(assembly.problem)
     return assembly
-
-
-def data_key(assembly: Assembly) -> str:
-    """Return the key of a run's data in a cache: the settings on which the data depend, and their reading.
-
-    The seed is left out, because most data do not depend on it. They are then loaded once for all seeds.
-    """
-    settings = [assembly.config[key] for key in DATA_KEYS]
-    own = getattr(assembly.problem, "_reading", None)
-    reading = getattr(assembly.problem, "given_encoding", None), type(own), own and own.orders_clients
-    keeps_layers = any(rule.keeps_all_layers for rule in assembly.strategy.jobs.values())
-    return repr([*settings, *reading, keeps_layers])
 
 
 class Action(Enum):
@@ -176,106 +153,53 @@ def _action_for(
         check_free(path, overwrite=True)
         return Action.REPLACE
     stored = load(path) if complete else load_unfinished(path)
-    identity = identity_beside(stored, assembly)
-    manifest = stored.manifest
-    settings = setting_changes(stored, assembly.config, identity)
+    difference = Difference(stored, Planned.of(assembly, data))
+    settings = difference.settings.settings
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
     if settings and not (can_go_on and only_limits(settings)):
         raise ConfigError(
             f"out={path}: has a run with other settings ({settings[0]}); give another directory or overwrite=true, or "
             "the stored value to keep the run, or both values to add runs"
         )
-    # Runs with different seeds share an entry. If the data depend on the seed, there is nothing to compare.
-    if data is not None and loads_other_data(manifest, data):
-        raise _error_of_other_data(path, identity["data_path"], offers_redo)
-    changes = _changes_since(manifest, identity, offers_redo)
-    if complete and not settings:
-        _warn_of_changes(path, changes, warn)
-        return Action.SKIP
-    return _resume_or_replace(assembly, path, changes, allow_changes, warn)
+    if data is not None and difference.has_other_data:
+        raise _error_of_other_data(path, data_path(assembly.config), offers_redo)
+    advice = ""
+    if offers_redo and difference.edits:
+        advice = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
+    if not complete or settings:
+        return _resume_or_replace(assembly, path, difference, allow_changes, warn, advice)
+    if changed := "; ".join(difference.texts()):
+        how = "on another processor" if difference.only_processor else "with other code or versions"
+        warn(f"{path}: is complete, but was made {how} ({changed}){advice}")
+    return Action.SKIP
 
 
-def _error_of_other_data(path: Path, data_path: str | None, offers_redo: bool) -> ConfigError:
-    file = f", or restore {data_path}" if data_path else ""
+def _error_of_other_data(path: Path, data: str | None, offers_redo: bool) -> ConfigError:
+    file = f", or restore {data}" if data else ""
     redo = "; --redo repeats only such runs" if offers_redo else ""
     return ConfigError(f"out={path}: has a run on other data; give another directory or overwrite=true{file}{redo}")
 
 
-class _Changes(NamedTuple):
-    """How the code, the versions and the processor differ from those of a stored run."""
-
-    text: str
-    """The differences; empty without any."""
-    only_processor: bool
-    advice: str
-    """The end of a message, if ``--redo`` would help."""
-
-
-def _changes_since(manifest: Mapping[str, Any], identity: Mapping[str, Any], offers_redo: bool) -> _Changes:
-    present = with_files_of(manifest, identity)
-    text, only_processor = "; ".join(differences(manifest, present)), only_processor_differs(manifest, present)
-    advice = ""
-    if offers_redo and (edited_code(manifest, identity) or rewritten_files(manifest, identity)):
-        advice = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"
-    return _Changes(text, only_processor, advice)
-
-
-def _warn_of_changes(path: Path, changes: _Changes, warn: Callable[[str], None]) -> None:
-    if changes.text:
-        how = "on another processor" if changes.only_processor else "with other code or versions"
-        warn(f"{path}: is complete, but was made {how} ({changes.text}){changes.advice}")
-
-
 def _resume_or_replace(
-    assembly: Assembly, path: Path, changes: _Changes, allow_changes: bool, warn: Callable[[str], None]
+    assembly: Assembly, path: Path, difference: Difference, allow_changes: bool, warn: Warn, advice: str
 ) -> Action:
     """Return the action for a stored run that was stopped or paused, or that gets a larger budget."""
-    if changes.text and pause_status(path):  # a pause must change no result, also on another machine
+    changed = "; ".join(difference.texts())
+    if changed and pause_status(path):  # a pause must change no result, also on another machine
         return Action.REPLACE
-    if changes.text and not allow_changes:
-        if changes.only_processor:
+    if changed and not allow_changes:
+        if difference.only_processor:
             if not any(path.glob("checkpoint/checkpoint-*")):  # a resume would start from the beginning, too
                 return Action.REPLACE
-            raise OtherProcessorError(path, changes.text)
+            raise OtherProcessorError(path, changed)
         raise ConfigError(
-            f"{path}: code or versions have changed since it was started ({changes.text}); to continue it "
-            f"nevertheless, add --allow-changes; to start it again, delete it{changes.advice}"
+            f"{path}: code or versions have changed since it was started ({changed}); to continue it "
+            f"nevertheless, add --allow-changes; to start it again, delete it{advice}"
         )
     if assembly.strategy.no_checkpoint_reason is not None:
         warn(f"{path}: starts again, because {assembly.strategy.no_checkpoint_reason}")
         return Action.REPLACE
     return Action.RESUME
-
-
-def only_processor_differs(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
-    """Return whether two identities differ only in the CPU or the model of the GPU, and the kernel that follows."""
-
-    def processor(identity: Mapping[str, Any]) -> list[Any]:
-        return [*map(identity.get, PROCESSOR), identity.get("execution", {}).get("gpu")]
-
-    def without_processor(identity: Mapping[str, Any]) -> dict[str, Any]:
-        execution = {**identity.get("execution", {}), "gpu": None, "kernel": None}
-        return {**identity, **dict.fromkeys(PROCESSOR), "execution": execution}
-
-    return processor(old) != processor(new) and not differences(without_processor(old), without_processor(new))
-
-
-def identity_beside(stored: Run, assembly: Assembly) -> dict[str, Any]:
-    """Return the identity of a planned run, without its data, to compare it with that of a stored run."""
-    with stored_kernel(assembly.pool, None if stored.finished and not has_final_state(stored) else stored.path):
-        identity = identify(assembly.config, assembly.choices, objects_of(assembly), assembly.pool.identity())
-    return identity | RecordMaker(assembly, assembly.config).entries(assembly.config) | initial_entry(assembly)
-
-
-def initial_entry(assembly: Assembly) -> dict[str, str]:
-    """Return the entry of a run's identity for the setting ``initial``; nothing without this setting."""
-    if assembly.initial is None:
-        return {}
-    other = Assembly(assembly.config, assembly.choices)  # the run's own problem is prepared when it runs
-    if isinstance(assembly.problem, LabelledProblem) and isinstance(other.problem, LabelledProblem):
-        other.problem.given_encoding = assembly.problem.given_encoding
-    other.prepare()
-    return initial_identity(other.problem, starting_model(other.initial, other.problem))
 
 
 def run_folder(path: Path, hydra: Any, overwrite: bool) -> Path:

@@ -10,7 +10,7 @@ from typing import Any
 from fedsim.core.checks import check_int, parse_scalar
 from fedsim.core.errors import FedsimError
 from fedsim.runs import is_complete, load
-from fedsim.runs.provenance.identity import config_sha256, differences, loads_other_data
+from fedsim.runs.provenance.ingredients import Difference, Ingredients
 from fedsim.runs.storage.recompute import predecessor
 from fedsim.sweeps.members import Action
 
@@ -54,9 +54,8 @@ class OtherSeeds:
         if key not in self._complete or not is_complete(path):
             return None
         try:
-            run, checked = load(path), self._complete[key]
-            is_alike = not (differences(run.manifest, checked) or loads_other_data(run.manifest, checked))
-            has_settings = run.manifest["config_sha256"] == config_sha256(run.config) == config_sha256(values)
+            difference = Difference(load(path), Ingredients(values, self._complete[key]))
+            is_alike = difference.has_same_config and not (difference.texts() or difference.has_other_data)
         except (FedsimError, KeyError):  # the checks report a damaged run
             return None
-        return Action.SKIP if is_alike and has_settings else None
+        return Action.SKIP if is_alike else None

@@ -53,7 +53,8 @@ def write_data(power):
 
 
 def replace(name, old, new):
-    assert old in (text := Path(name).read_text())
+    text = Path(name).read_text()
+    assert old in text
     Path(name).write_text(text.replace(old, new))
 
 
@@ -101,6 +102,7 @@ EDITS = {
     "comment": (lambda: replace("crossed_config.py", "1.0", "1.0  # why"), "crossed_config", NOTHING),
     "class": (lambda: replace("crossed_method.py", "1.0", "0.5"), "crossed_method.py", INPUT),
     "import": (lambda: replace("crossed_config.py", "1.0", "0.5"), "crossed_config.py", INPUT),
+    "importlib": (lambda: replace("crossed_late.py", "0.9", "0.5"), "crossed_late.py", INPUT),
     "named file": (lambda: replace("split.json", "1], [2,", "1, 2], ["), "split.json", INPUT),
     "data": (lambda: write_data(2), " data", DATA),
     "upgrade": (lambda: made_with(python="3.0"), "python 3.0", VERSION),

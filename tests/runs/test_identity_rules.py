@@ -20,9 +20,10 @@ from fedsim.runs.provenance import identity
 from fedsim.runs.provenance.changes import changed_setting
 from fedsim.runs.provenance.code import hashes
 from fedsim.runs.provenance.code.imported_files import file_name, file_named, files_of_module, imported_files
+from fedsim.runs.provenance.ingredients import Difference, Ingredients
 from fedsim.runs.provenance.named_files import file_entries
 from fedsim.runs.provenance.places import known_content, places_of, without_places
-from fedsim.runs.provenance.stored_files import edited_code, rewritten_files, stored_files
+from fedsim.runs.provenance.stored_files import stored_files
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -81,13 +82,17 @@ def test_the_differences_of_two_identities(change, expected):
     assert identity.differences(STORED, STORED | change) == expected
 
 
+def edited_code(old, new):
+    return Difference(Run(None, {}, old), Ingredients({}, new)).edits
+
+
 def test_code_is_edited_only_if_both_have_a_file_with_other_statements():
     assert edited_code(code(a="1x", b="1x", c="1x"), code(d="1x", c="2x", b="1y", a="3x")) == ["a.py", "c.py"]
     before_statements = {"own_code": {"a.py": "1x"}}
     assert edited_code(before_statements, code(a="1x")) == []
     assert edited_code(before_statements, code(a="1y")) == ["a.py"]
     assert edited_code({"imported_code": {"a.py": "1x"}}, code(a="2x")) == ["a.py"]
-    assert rewritten_files({"traces": "damaged"}, STORED) == []
+    assert edited_code({"traces": "damaged"}, STORED) == []
 
 
 def test_a_sweep_compares_the_files_of_the_stored_run():
@@ -172,7 +177,7 @@ def test_the_hash_of_the_code_covers_the_package_its_kernel_and_its_strategies()
     files = {path.relative_to(ROOT).as_posix(): path for path in ROOT.glob("fedsim/**/*.[pch]*") if path.is_file()}
     files |= {f"fedsim/strategies/{path.name}": path for path in ROOT.glob("strategies/*.py")}
     expected = {name: sha256(path.read_text()) for name, path in files.items() if path.suffix in (".py", ".c", ".h")}
-    hashes._fedsim_code.cache_clear(), hashes._package_code.cache_clear()
+    hashes._fedsim_code.cache_clear(), hashes.package_code.cache_clear()
     assert hashes.source_hashes([]) == expected
 
 

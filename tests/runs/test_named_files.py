@@ -13,6 +13,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.runs.grouping.origins import origin_warnings
+from fedsim.runs.provenance.ingredients import Difference
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.sweeps.inputs import Inputs
 
@@ -45,7 +46,7 @@ def composed(*words):
 
 
 def changed_files(config, choices, manifest):
-    return Inputs().changed_files(config, choices, manifest)
+    return Difference(fedsim.Run(None, config, manifest), Inputs().planned(config, choices)).edits
 
 
 def run(*words):

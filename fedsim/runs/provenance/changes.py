@@ -39,7 +39,7 @@ def changes(stored: Run, config: Mapping[str, Any], identity: Mapping[str, Any])
     """Return how a stored run differs from a present one. A later setting may have the value of the old behaviour."""
     if stored_sha256(stored) not in (identity["config_sha256"], config_sha256(stored.config)):
         return Changes(["its config.yaml was edited"], [], [])
-    if is_command(config) and stored_sha256(stored) == identity["config_sha256"]:  # as in most sweeps, and quick
+    if is_command(config) and stored_sha256(stored) == identity["config_sha256"]:
         return Changes([], [], [])
     before, now = record_of(stored.manifest), record_of(identity)
     if before is None or now is None:

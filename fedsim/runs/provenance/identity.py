@@ -2,7 +2,7 @@
 
 Runs with the same identity have bit-identical results. The identity is stored with each run. If a stopped run is
 resumed, it must have the same identity as before. :func:`identify` returns the identity of a run, and
-:func:`differences` compares two identities.
+:mod:`~fedsim.runs.provenance.ingredients` compares two runs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from torch import Tensor
 from fedsim.core import __version__
 from fedsim.core.arguments import OWN_PREFIX
 from fedsim.core.descriptions import CONVERTED, ordinary, readable_items
-from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.introspection import is_fedsim, signature
 from fedsim.core.process import arithmetic
 from fedsim.data.dataset import Dataset
@@ -34,25 +33,15 @@ from fedsim.problems.own_data import data_of_base
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, huggingface_packages
 from fedsim.runs.parts import EXECUTION_KEYS, PARTS, find, objects_of, with_nested
 from fedsim.runs.provenance.added_settings import implied_settings
-from fedsim.runs.provenance.code.hashes import _code_sha256, _fedsim_code, _package_code, own_code, with_imported_code
-from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
+from fedsim.runs.provenance.code.hashes import code_entries, package_code, with_imported_code
+from fedsim.runs.provenance.loaded_data import BASE_DATA
 from fedsim.runs.provenance.named_files import file_entries, values_sha256
-from fedsim.runs.provenance.stored_files import (
-    STATEMENTS,
-    code_versions,
-    edited_code,
-    rewritten_files,
-)
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, settings_view
 from fedsim.simulation.engine import Simulation
 
 VERSIONS = ("torch", "numpy", "pandas", "pyarrow", "hydra-core", "omegaconf", "safetensors", "scipy", "matplotlib")
 """Distributions whose versions are part of the identity."""
-
-OF_MODULE = ("the frozen weights", "the hub's commit", "transformers", "peft", "tokenizers", *GPU_KEYS)
-"""Entries that are only compared if both identities have them. Runs of earlier releases lack them, and so do the
-runs of a sweep before their modules are built, and a process whose Ray workers alone have GPUs."""
 
 PROCESSOR = ("instruction_set", "matrix_products", "machine")
 """Keys of :func:`arithmetic` that describe the processor."""
@@ -65,9 +54,6 @@ PLAIN_TYPES = (bool, int, float, str, type(None))
 
 NEXT_CONFIG = "next_config_sha256"
 """Key of an identity while a run gets other limits. A process that is killed then leaves either ``config.yaml``."""
-
-MAXIMUM_FILES = 3
-"""Maximum number of changed files that a message names."""
 
 
 def identify(
@@ -89,8 +75,6 @@ def identify(
     """
     parts = list(parts)
     objects = with_nested(parts)
-    own = own_code(config, objects)
-    code = _fedsim_code() | {name: each.statements for name, each in own.items()}
     # Some parts use another library, which their attribute `package` names.
     packages = {str(each.package) for each in parts if isinstance(getattr(each, "package", None), str)}
     module = None if problem is None else problem.loaded_module(problem.initial())
@@ -103,10 +87,7 @@ def identify(
         "python": platform.python_version(),
         "versions": {name: _installed(name) for name in (*VERSIONS, *sorted(packages))},
         **{name: arithmetic()[name] for name in PROCESSOR},
-        "code_sha256": _code_sha256(*code.items()),
-        "code": code,
-        "own_code": {name: each.sha256 for name, each in own.items()},
-        **({STATEMENTS: {name: each.statements for name, each in own.items()}} if own else {}),
+        **code_entries(config, objects),
         "config_sha256": config_sha256(config),
         "data_path": data_path(config),
         **file_entries(config, parts),
@@ -143,74 +124,10 @@ def data_identity(problem: Problem) -> dict[str, Any]:
     }
 
 
-def same_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Return whether two identities have the same data; also True if ``before`` has no hash of its data."""
-    if BASE_DATA in before and BASE_DATA in now:  # the attributes of a problem lack the content of lazy examples
-        return all(before.get(key) == now[key] for key in ("data_sha256", BASE_DATA))
-    return before.get("data_sha256") in (None, now["data_sha256"], base_sha256(now))
-
-
 def base_sha256(identity: Mapping[str, Any]) -> Any:
     """Return the hash of the data before a subclass has changed them in its ``prepare``; None if there is no hash."""
     base = identity.get(BASE_DATA)
     return (base if isinstance(base, Mapping) else identity).get("data_sha256")
-
-
-def loads_other_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Return whether two identities differ in data that are not drawn from the seed."""
-    if not now["data_depends_on_seed"]:
-        return not same_data(before, now)
-    old, new = loaded_sha256(before), loaded_sha256(now)
-    return None not in (old, new) and old != new
-
-
-def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Return the differences between two identities, such as ``torch 2.12.0 -> 2.13.0``.
-
-    Configuration and data are not compared.
-    """
-    before, now = _compared_entries(old), _compared_entries(new)
-    names = [name for name in before | now if name not in OF_MODULE or (name in before and name in now)]
-    changed = [f"{name} {before.get(name)} -> {now.get(name)}" for name in names if before.get(name) != now.get(name)]
-    if old.get("code_sha256") != new.get("code_sha256") or edited_code(old, new):
-        changed.append(f"the code of {_changed_files(old, new)}")
-    return changed + [f"the content of {path}" for path in rewritten_files(old, new)]
-
-
-def with_files_of(stored: Mapping[str, Any], identity: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an identity whose hash of the code covers the same files of the user as that of a stored run.
-
-    A sweep compares runs before their data are prepared, and after it has imported the code of all its runs. So it
-    has imported other files than each run has. A new import changes the importing file, which is compared.
-    """
-    files = stored.get("own_code")
-    if not isinstance(files, Mapping):
-        return dict(identity)
-    versions = code_versions(stored) | {name: code_versions(identity)[name] for name in edited_code(stored, identity)}
-    code = _fedsim_code() | {name: versions[str(name)].statements for name in files}
-    return {**identity, "code": code, "code_sha256": _code_sha256(*code.items())}
-
-
-def _compared_entries(identity: Mapping[str, Any]) -> dict[str, Any]:
-    """Return versions, properties of the processor, and settings of the pool, by name."""
-    entries = {key: identity.get(key) for key in ("fedsim", "python", *PROCESSOR)}
-    if FROZEN_HASH in identity:
-        entries["the frozen weights"] = identity[FROZEN_HASH][:8]
-    if "hub_commit" in identity:
-        entries["the hub's commit"] = str(identity["hub_commit"])[:8]
-    return {**entries, **identity.get("execution", {}), **identity["versions"]}
-
-
-def _changed_files(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
-    """Return the names of the source files in which two identities differ, as a text for a message."""
-    before, now, names = old.get("code"), new.get("code"), edited_code(old, new)
-    if isinstance(before, dict) and isinstance(now, dict):  # manifest.json has one hash for all of fedsim's files
-        others = (before.keys() | now.keys()) - (code_versions(old).keys() & code_versions(new).keys())
-        names += sorted(name for name in others if before.get(name) != now.get(name))
-    if not names:
-        return "fedsim or of the user's classes"
-    more = f" and {len(names) - MAXIMUM_FILES} other files" if len(names) > MAXIMUM_FILES else ""
-    return ", ".join(names[:MAXIMUM_FILES]) + more
 
 
 @lru_cache  # packages may be updated during a run, which does not change the imported modules
@@ -348,7 +265,7 @@ def shown_attributes(part: Any) -> dict[str, Any]:
 
 def read_installation() -> None:
     """Hash fedsim's code and read the versions now, for forked processes. These hash only the strategies again."""
-    _package_code()
+    package_code()
     for name in VERSIONS:
         _installed(name)
 

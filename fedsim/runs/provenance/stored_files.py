@@ -1,4 +1,4 @@
-"""Reads and compares the stored hashes of the user's files, without torch, which reports do not import."""
+"""Reads the stored hashes of the user's files, without torch, which reports do not import."""
 
 from __future__ import annotations
 
@@ -29,30 +29,17 @@ class CodeVersion(NamedTuple):
         return self.sha256 == other.sha256 or self.statements == other.statements
 
 
-def code_versions(identity: Mapping[str, Any]) -> dict[str, CodeVersion]:
+def code_versions(identity: Mapping[str, Any], with_imported: bool = True) -> dict[str, CodeVersion]:
     """Return the versions of the user's code in an identity, by names such as ``ours.py`` and ``__main__.Ours``."""
-    own, statements = {**_entry(identity, IMPORTED), **_entry(identity, "own_code")}, _entry(identity, STATEMENTS)
+    own, statements = entry_of(identity, "own_code"), entry_of(identity, STATEMENTS)
+    if with_imported:
+        own = {**entry_of(identity, IMPORTED), **own}
     return {str(name): CodeVersion(str(each), str(statements.get(name, each))) for name, each in own.items()}
-
-
-def edited_code(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Return the names of the user's code of which two identities have other versions.
-
-    A file that only one of them has does not count: a new or removed import also changes the importing file.
-    """
-    before = code_versions(old)
-    return sorted(name for name, now in code_versions(new).items() if not before.get(name, now).matches(now))
-
-
-def rewritten_files(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Return the paths of the files in which two identities differ. A file without a hash counts as unchanged."""
-    before, paths = file_hashes(old), _entry(new, "files")
-    return sorted({paths.get(key, key) for key, now in file_hashes(new).items() if before.get(key, now) != now})
 
 
 def stored_files(run: Run) -> list[tuple[str, str, str]]:
     """Return the key, the hash and the path of each file that a stored run has read."""
-    hashes, paths = file_hashes(run.manifest), _entry(run.manifest, "files")
+    hashes, paths = file_hashes(run.manifest), entry_of(run.manifest, "files")
     if hashes and "files" not in run.manifest:  # before 0.7.0
         paths = {
             str(run.setting(f"{group}._target_")).rpartition(".")[2]: run.setting(f"{group}.path")
@@ -64,8 +51,9 @@ def stored_files(run: Run) -> list[tuple[str, str, str]]:
 def file_hashes(identity: Mapping[str, Any]) -> dict[str, Any]:
     """Return the hashes of the files that settings name, by the keys of the identity's entry ``files``."""
     initial = identity.get("initial_sha256")
-    return {**_entry(identity, "traces"), **({"initial": initial} if initial else {})}
+    return {**entry_of(identity, "traces"), **({"initial": initial} if initial else {})}
 
 
-def _entry(identity: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+def entry_of(identity: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """Return a mapping within an identity; an empty one if it is missing or damaged."""
     return entry if isinstance(entry := identity.get(key), Mapping) else {}

@@ -13,13 +13,11 @@ from fedsim.pool import Pool
 from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
 from fedsim.runs.provenance.added_settings import INSTEAD
-from fedsim.runs.provenance.changes import changes, continued_identity
+from fedsim.runs.provenance.changes import continued_identity
 from fedsim.runs.provenance.identity import (
-    differences,
-    loads_other_data,
-    same_data,
     stored_sha256,
 )
+from fedsim.runs.provenance.ingredients import THE_DATA, Difference, Ingredients
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
@@ -54,7 +52,8 @@ def check_resumable(
     old_identity = stopped.manifest
     if old_identity.get("clock") == "wall" and identity.get("clock") != "wall":
         raise ConfigError(f"out={out}: contains a deployment; continue it with fedsim resume")
-    settings, arguments, evidence = changes(stopped, config, identity)
+    difference = Difference(stopped, Ingredients(config, identity))
+    settings, arguments, evidence = difference.settings
     only_privacy = all(is_privacy_budget(each.partition("=")[0]) for each in settings)
     if not only_privacy and not (only_limits(settings) and (stopped.finished or keep_final)):
         setting = next((each for each in settings if not only_limits([each])), settings[0])
@@ -65,7 +64,7 @@ def check_resumable(
         )
     if stopped.finished and not settings:
         raise ConfigError(f"{out}: this run is complete; to continue it, give it a larger budget")
-    changed = _changes(stopped, identity, allow_changes) + arguments
+    changed = _allowed(difference, stopped, identity, allow_changes) + arguments
     _warn_of_values([*arguments, *evidence])
     identity = continued_identity(stopped, identity)
     kept = {key: old_identity[key] for key in (STARTED_IN, CONTINUED) if key in old_identity}
@@ -113,25 +112,25 @@ def stored_kernel(pool: Pool, out: Any) -> Iterator[None]:
 
 
 def only_limits(changes: Sequence[str]) -> bool:
-    """Return whether all results of :func:`setting_changes` are allowed in a continued run."""
+    """Return whether all changed settings are allowed in a continued run."""
     return all(is_limit(each.partition("=")[0]) for each in changes)
 
 
-def _changes(stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> list[str]:
+def _allowed(difference: Difference, stopped: Run, identity: Mapping[str, Any], allow_changes: bool) -> list[str]:
     """Return how code, versions and data have changed; arguments and errors as in :func:`check_resumable`."""
     out, old_identity = stopped.path, stopped.manifest
-    changed = differences(old_identity, identity)
-    if loads_other_data(old_identity, identity):
+    changed = difference.texts(is_prepared=True)
+    if difference.has_other_data:
         before, now = (loaded_sha256(each) or each["data_sha256"] for each in (old_identity, identity))
         raise ConfigError(
             f"{out}: was started with other data (data_sha256 {before[:8]}, now {now[:8]}); use the same data, or "
             "start again with overwrite=true"
         )
-    if not same_data(old_identity, identity):
-        changed.append("the data")
+    if difference.draws_other_data:
+        changed.append(THE_DATA)
     if changed and not allow_changes:
-        old_kernel, kernel = (each.get("execution", {}).get("kernel") for each in (old_identity, identity))
-        advice = f"use pool.kernel={old_kernel} as before; " if old_kernel and kernel and old_kernel != kernel else ""
+        old_kernel, kernel = difference.environment.get("kernel", (None, None))
+        advice = f"use pool.kernel={old_kernel} as before; " if old_kernel and kernel else ""
         how = "allow_changes=True, like --allow-changes"
         if identity["choices"] and out is not None:
             how = f"{resume_command(out)} --allow-changes"

@@ -22,6 +22,29 @@ from fedsim.runs.provenance.stored_files import IMPORTED, STATEMENTS, CodeVersio
 __all__: list[str] = []
 
 
+def code_entries(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, Any]:
+    """Return the entries of an identity for the code of a run that has these objects."""
+    own = own_code(config, objects)
+    statements = {name: each.statements for name, each in own.items()}
+    return {
+        "code_sha256": code_sha256(statements),
+        "code": _fedsim_code() | statements,
+        "own_code": {name: each.sha256 for name, each in own.items()},
+        **({STATEMENTS: statements} if own else {}),
+    }
+
+
+def has_other_fedsim(identity: Mapping[str, Any]) -> bool:
+    """Return whether a run was made with other source files of fedsim than the present ones."""
+    statements = {name: each.statements for name, each in code_versions(identity, with_imported=False).items()}
+    return identity.get("code_sha256") != code_sha256(statements)
+
+
+def code_sha256(own: Mapping[str, str]) -> str:
+    """Return the hash of fedsim's present code together with these hashes of the user's statements."""
+    return _code_sha256(*(_fedsim_code() | dict(own)).items())
+
+
 def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
     """Return an identity that also has the user's further files which the running command has imported so far."""
     snapshot, known = current_snapshot(), code_versions(identity)
@@ -101,11 +124,12 @@ def _fedsim_code() -> dict[str, str]:
     package = Path(core.__file__).parents[1]
     # In a checkout, the strategies are beside the package. In an installed package, they are inside.
     strategies = package / "strategies" if (package / "strategies").is_dir() else package.parent / "strategies"
-    return _package_code() | {f"fedsim/strategies/{path.name}": file_sha256(path) for path in strategies.glob("*.py")}
+    return package_code() | {f"fedsim/strategies/{path.name}": file_sha256(path) for path in strategies.glob("*.py")}
 
 
 @lru_cache(maxsize=1)
-def _package_code() -> dict[str, str]:
+def package_code() -> dict[str, str]:
+    """Return the hashes of the source files in fedsim's package, by name."""
     package = Path(core.__file__).parents[1]
     files = [path for path in package.rglob("*.py") if path.parent.name != "conf"]
     files += package.glob("training/native/*.[ch]")

@@ -1,0 +1,238 @@
+"""Decides whether a stored run is the run that a command would make.
+
+:class:`Ingredients` says what a run is made of, and :class:`Difference` is the only comparison of two runs. A command
+reads the fields that concern it, and then goes on, warns, repeats the run or refuses. Each field is computed when it is
+first read, because some of them load the data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import Enum, auto
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from fedsim.core.gpu_keys import GPU_KEYS
+from fedsim.problems.torch_modules.frozen import FROZEN_HASH
+from fedsim.runs.provenance.changes import Changes, changes
+from fedsim.runs.provenance.code.hashes import file_version, has_other_fedsim
+from fedsim.runs.provenance.code.imported_files import file_named
+from fedsim.runs.provenance.identity import PROCESSOR, base_sha256, config_sha256, stored_sha256
+from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
+from fedsim.runs.provenance.places import GIVEN_DATA
+from fedsim.runs.provenance.stored_files import code_versions, entry_of, file_hashes
+from fedsim.runs.results import Run
+from fedsim.runs.settings import find_setting, is_command
+
+__all__: list[str] = []
+
+Identity = Mapping[str, Any]
+
+OF_MODULE = ("the frozen weights", "the hub's commit", "transformers", "peft", "tokenizers", *GPU_KEYS)
+"""Entries that are only compared if both identities have them. Runs of earlier releases lack them, and so do the
+runs of a sweep before their modules are built, and a process whose Ray workers alone have GPUs."""
+
+MAXIMUM_FILES = 3
+"""Maximum number of changed files that a message names."""
+
+
+THE_DATA = "the data"
+
+
+class Ingredients:
+    """The settings, code, files, data and environment of a run.
+
+    This class reads them from the manifest of a stored run, or from the identity of a prepared one. For a run that is
+    only planned, :class:`fedsim.sweeps.inputs.Planned` computes the results of the methods on demand.
+    """
+
+    def __init__(self, config: Mapping[str, Any], identity: Identity) -> None:
+        self.config, self.identity = config, identity
+        self.code = code_versions(identity)
+        self.files = file_hashes(identity)
+
+    def settings(self) -> Identity:
+        """Return the identity with the record of the settings."""
+        return self.identity
+
+    def data(self, stored: Run) -> Iterator[Identity]:
+        """Yield the hashes of the data, for each way in which a stored run may have read them."""
+        yield self.identity
+
+    def drawn_data(self) -> Identity:
+        """Return the hashes of the data with the run's own seed."""
+        return self.identity
+
+    def environment(self, stored: Run) -> dict[str, Any]:
+        """Return the versions, the processor and the settings of the pool with which a stored run would go on."""
+        entries = {key: self.identity.get(key) for key in ("fedsim", "python", *PROCESSOR)}
+        for name, key in (("the frozen weights", FROZEN_HASH), ("the hub's commit", "hub_commit")):
+            if key in self.identity:
+                entries[name] = str(self.identity[key])[:8]
+        return {**entries, **entry_of(self.identity, "execution"), **entry_of(self.identity, "versions")}
+
+
+class Change(NamedTuple):
+    """A value of the stored run, and the present one."""
+
+    before: Any
+    now: Any
+
+
+class State(Enum):
+    """What has become of a file or a definition that a stored run has used."""
+
+    SAME = auto()
+    EDITED = auto()
+    UNKNOWN = auto()
+    """The present run does not have it, and the stored one does not say where it was."""
+
+
+class Difference:
+    """How a stored run differs from the present one. The paths of inputs, and comments in code, do not count."""
+
+    def __init__(self, stored: Run, present: Ingredients) -> None:
+        self._run = stored
+        self._old, self._new = Ingredients(stored.config, stored.manifest), present
+
+    @property
+    def has_same_config(self) -> bool:
+        """Whether the configurations have the same hash. Otherwise they may still have the same :attr:`settings`."""
+        return bool(stored_sha256(self._run) == config_sha256(self._new.config))
+
+    @cached_property
+    def settings(self) -> Changes:
+        """The settings that differ."""
+        if is_command(self._new.config) and self.has_same_config:  # as in most sweeps, and quick
+            return Changes([], [], [])
+        return changes(self._run, self._new.config, self._new.settings())
+
+    @cached_property
+    def code(self) -> dict[str, State]:
+        """The state of each source file and each definition of a script that the stored run has used."""
+        return {name: self._state_of_code(name) for name in self._old.code}
+
+    @cached_property
+    def files(self) -> dict[str, State]:
+        """The state of each file that the stored run's settings name and that is not the same, by its path."""
+        states, paths = {}, entry_of(self._new.identity, "files")
+        for key, sha256 in self._old.files.items():
+            if key not in self._new.files:
+                states[key] = State.UNKNOWN
+            elif self._new.files[key] != sha256:
+                states[paths.get(key, key)] = State.EDITED
+        return states
+
+    @cached_property
+    def has_other_data(self) -> bool:
+        """Whether the runs load other data. Those that code draws from the seed do not count."""
+        return all(loads_other_data(self._old.identity, each) for each in self._new.data(self._run))
+
+    @property
+    def draws_other_data(self) -> bool:
+        """Whether data that depend on the seed differ."""
+        return self._new.identity["data_depends_on_seed"] and not same_data(self._old.identity, self._new.drawn_data())
+
+    @cached_property
+    def environment(self) -> dict[str, Change]:
+        """The versions, properties of the processor and settings of the pool that differ, by name."""
+        before, now = self._old.environment(self._run), self._new.environment(self._run)
+        names = [name for name in before | now if name not in OF_MODULE or (name in before and name in now)]
+        return {name: Change(before.get(name), now.get(name)) for name in names if before.get(name) != now.get(name)}
+
+    @cached_property
+    def has_other_fedsim(self) -> bool:
+        """Whether fedsim's own code differs."""
+        old, new = self._old.identity, self._new.identity
+        return old.get("code_sha256") != new.get("code_sha256") and has_other_fedsim(old)
+
+    @property
+    def has_other_processor(self) -> bool:
+        """Whether the CPU differs."""
+        return any(self._old.identity.get(key) != self._new.identity.get(key) for key in PROCESSOR)
+
+    @property
+    def only_processor(self) -> bool:
+        """Whether all :meth:`texts` concern the CPU or the model of the GPU, and the kernel that follows from it."""
+        names = self.environment.keys() - {"kernel"}
+        return bool(names) and names <= {*PROCESSOR, "gpu"} and not (self.edits or self.has_other_fedsim)
+
+    @property
+    def edits(self) -> list[str]:
+        """The names of the code and the files that have changed."""
+        return _changed(self.code | self.files)
+
+    def inputs(self) -> list[str]:
+        """Return the :attr:`edits`, and the data if they have changed. A study repeats a run if there are any."""
+        names = self.edits
+        if self.has_other_data:
+            if path := self._new.identity.get("data_path"):
+                names.append(f"{THE_DATA} in {path}")
+            elif not names:  # otherwise they come from the code that is named
+                names.append(THE_DATA)
+        return names
+
+    def texts(self, is_prepared: bool = False) -> list[str]:
+        """Return the differences in environment, code and files, such as ``torch 2.12.0 -> 2.13.0``.
+
+        If the present run ``is_prepared``, code that only one run has counts, too. Before that, its process may have
+        imported the code of other runs, and not yet that of its data.
+        """
+        texts = [f"{name} {before} -> {now}" for name, (before, now) in self.environment.items()]
+        names = _changed(self.code)
+        if is_prepared and self._old.identity.get("code_sha256") != self._new.identity.get("code_sha256"):
+            names += [name for name in self._unshared_code() if name not in names]
+        if self.has_other_fedsim:
+            names += self._files_of_fedsim()
+            names = names or ["fedsim or of the user's classes"]
+        if names:
+            more = f" and {len(names) - MAXIMUM_FILES} other files" if len(names) > MAXIMUM_FILES else ""
+            texts.append(f"the code of {', '.join(names[:MAXIMUM_FILES])}{more}")
+        return texts + [f"the content of {path}" for path in _changed(self.files)]
+
+    def _state_of_code(self, name: str) -> State:
+        used, present = self._old.code[name], self._new.code.get(name)
+        # The name of a script's data set depends on its position among the others.
+        if name == find_setting(self._old.config, GIVEN_DATA) and any(map(used.matches, self._new.code.values())):
+            return State.SAME
+        if present is None and (path := file_named(name)):  # the stored run has imported it later
+            present = file_version(path)
+        if present is None:
+            return State.UNKNOWN
+        return State.SAME if used.matches(present) else State.EDITED
+
+    def _unshared_code(self) -> list[str]:
+        """Return the code that one run has had at its start, and the other one has not."""
+        return sorted(
+            name
+            for one, other in ((self._old, self._new), (self._new, self._old))
+            for name in entry_of(one.identity, "own_code")
+            if name not in other.code and name != find_setting(one.config, GIVEN_DATA)
+        )
+
+    def _files_of_fedsim(self) -> list[str]:
+        """Return those that differ. Only a stopped run has a hash for each of them."""
+        before, now = entry_of(self._old.identity, "code"), entry_of(self._new.identity, "code")
+        if not (before and now):
+            return []
+        names = {*before, *now} - {*self._old.code, *self._new.code}
+        return sorted(name for name in names if before.get(name) != now.get(name))
+
+
+def _changed(states: Mapping[str, State]) -> list[str]:
+    return sorted(name for name, state in states.items() if state is State.EDITED)
+
+
+def same_data(before: Identity, now: Identity) -> bool:
+    """Return whether two identities have the same data; also True if ``before`` has no hash of its data."""
+    if BASE_DATA in before and BASE_DATA in now:  # the attributes of a problem lack the content of lazy examples
+        return all(before.get(key) == now[key] for key in ("data_sha256", BASE_DATA))
+    return before.get("data_sha256") in (None, now["data_sha256"], base_sha256(now))
+
+
+def loads_other_data(before: Identity, now: Identity) -> bool:
+    """Return whether two identities differ in data that are not drawn from the seed."""
+    if not now["data_depends_on_seed"]:
+        return not same_data(before, now)
+    old, new = loaded_sha256(before), loaded_sha256(now)
+    return None not in (old, new) and old != new
