@@ -148,7 +148,10 @@ class RunCache:
         return Difference(stored, self.inputs.planned(run.config, run.choices))
 
     def _replaced_inputs(self, stored: Run) -> list[str]:
-        return Difference(stored, _Successor(stored, self._planned)).inputs()
+        """Return those of a stored run. A file that is gone may be that of a method which the study no longer has."""
+        difference = Difference(stored, _Successor(stored, self._planned))
+        states = difference.code | difference.files
+        return [name for name in difference.inputs() if states.get(name) is not State.GONE]
 
     def _has_present_inputs(self, stored: Run) -> bool:
         """Return whether the study has every input of a stored run."""

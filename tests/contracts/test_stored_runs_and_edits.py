@@ -103,6 +103,7 @@ EDITS = {
     "class": (lambda: replace("crossed_method.py", "1.0", "0.5"), "crossed_method.py", INPUT),
     "import": (lambda: replace("crossed_config.py", "1.0", "0.5"), "crossed_config.py", INPUT),
     "importlib": (lambda: replace("crossed_late.py", "0.9", "0.5"), "crossed_late.py", INPUT),
+    "deleted": (lambda: Path("crossed_late.py").unlink(), "crossed_late.py", INPUT),
     "named file": (lambda: replace("split.json", "1], [2,", "1, 2], ["), "split.json", INPUT),
     "data": (lambda: write_data(2), " data", DATA),
     "upgrade": (lambda: made_with(python="3.0"), "python 3.0", VERSION),

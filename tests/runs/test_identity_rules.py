@@ -212,6 +212,7 @@ def test_files_that_a_run_imports_later_are_added_to_its_identity():
         second = hashes.with_imported_code(first)
     assert second == STORED | {
         "imported_code": {"late.py": sha256("x = 1  # why"), "more/__init__.py": sha256("")},
+        "own_paths": {"late.py": "late.py", "more/__init__.py": "more/__init__.py"},
         "own_statements": {"a.py": "1", "b.py": "1", "late.py": sha256("x = 1"), "more/__init__.py": sha256("")},
     }
 

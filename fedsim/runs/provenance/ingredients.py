@@ -7,6 +7,7 @@ first read, because some of them load the data.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from functools import cached_property
@@ -20,7 +21,7 @@ from fedsim.runs.provenance.code.imported_files import file_named
 from fedsim.runs.provenance.identity import PROCESSOR, base_sha256, config_sha256, stored_sha256
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.provenance.places import GIVEN_DATA
-from fedsim.runs.provenance.stored_files import code_versions, entry_of, file_hashes
+from fedsim.runs.provenance.stored_files import PATHS, code_versions, entry_of, file_hashes
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_command
 
@@ -84,8 +85,9 @@ class State(Enum):
 
     SAME = auto()
     EDITED = auto()
+    GONE = auto()
     UNKNOWN = auto()
-    """The present run does not have it, and the stored one does not say where it was."""
+    """The present run does not have it, but it may still exist: it is a library's, or its path was not stored."""
 
 
 class Difference:
@@ -117,10 +119,15 @@ class Difference:
         """The state of each file that the stored run's settings name and that is not the same, by its path."""
         states, paths = {}, entry_of(self._new.identity, "files")
         for key, sha256 in self._old.files.items():
-            if key not in self._new.files:
-                states[key] = State.UNKNOWN
-            elif self._new.files[key] != sha256:
-                states[paths.get(key, key)] = State.EDITED
+            if key in self._new.files:
+                if self._new.files[key] != sha256:
+                    states[paths.get(key, key)] = State.EDITED
+            elif sha256 not in self._new.files.values():
+                path = entry_of(self._old.identity, "files").get(key)
+                if isinstance(path, str) and not os.path.exists(os.path.expanduser(path)):
+                    states[path] = State.GONE
+                else:
+                    states[key] = State.UNKNOWN
         return states
 
     @cached_property
@@ -192,14 +199,19 @@ class Difference:
 
     def _state_of_code(self, name: str) -> State:
         used, present = self._old.code[name], self._new.code.get(name)
-        # The name of a script's data set depends on its position among the others.
-        if name == find_setting(self._old.config, GIVEN_DATA) and any(map(used.matches, self._new.code.values())):
+        if present == used:
             return State.SAME
-        if present is None and (path := file_named(name)):  # the stored run has imported it later
+        has_content = any(map(used.matches, self._new.code.values()))
+        if has_content and name == find_setting(self._old.config, GIVEN_DATA):  # its name depends on its position
+            return State.SAME
+        place = entry_of(self._old.identity, PATHS).get(name)
+        if present is None and (path := file_named(name, place)):  # the stored run has imported it later
             present = file_version(path)
-        if present is None:
+        if present is not None:
+            return State.SAME if used.matches(present) else State.EDITED
+        if not isinstance(place, str) or _was_temporary(name, place):
             return State.UNKNOWN
-        return State.SAME if used.matches(present) else State.EDITED
+        return State.SAME if has_content else State.GONE
 
     def _unshared_code(self) -> list[str]:
         """Return the code that one run has had at its start, and the other one has not."""
@@ -219,8 +231,16 @@ class Difference:
         return sorted(name for name in names if before.get(name) != now.get(name))
 
 
+def _was_temporary(name: str, place: str) -> bool:
+    """Return whether a file was imported from a folder outside the working folder, which no longer exists.
+
+    Libraries import the code that they generate in this way. If it counted, a study would repeat its runs for ever.
+    """
+    return place.startswith(os.pardir) and not os.path.isdir(place.removesuffix(name))
+
+
 def _changed(states: Mapping[str, State]) -> list[str]:
-    return sorted(name for name, state in states.items() if state is State.EDITED)
+    return sorted(name for name, state in states.items() if state in (State.EDITED, State.GONE))
 
 
 def same_data(before: Identity, now: Identity) -> bool:

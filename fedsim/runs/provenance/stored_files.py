@@ -17,6 +17,9 @@ IMPORTED = "imported_code"
 """Key of an identity with the user's files that the run has imported although no statement names them, as with
 ``importlib``. Another run in the same process need not import them again, so ``code_sha256`` does not cover them."""
 
+PATHS = "own_paths"
+"""Key of an identity with the path of each of the user's files, relative to the working folder. Since 0.10.0."""
+
 
 class CodeVersion(NamedTuple):
     """The hashes of one of the user's files or of a notebook's definition: of all bytes, and of the statements."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,20 +18,31 @@ from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import given_definitions, is_given
 from fedsim.runs.provenance.code.imported_files import file_name, files_of_module, loaded_files
 from fedsim.runs.provenance.named_files import file_sha256, values_sha256
-from fedsim.runs.provenance.stored_files import IMPORTED, STATEMENTS, CodeVersion, code_versions
+from fedsim.runs.provenance.stored_files import (
+    IMPORTED,
+    PATHS,
+    STATEMENTS,
+    CodeVersion,
+    code_versions,
+)
 
 __all__: list[str] = []
 
 
-def code_entries(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, Any]:
+def code_entries(config: Mapping[str, Any], objects: Sequence[Any]) -> dict[str, Any]:
     """Return the entries of an identity for the code of a run that has these objects."""
-    own = own_code(config, objects)
+    given = given_definitions([name for _, name in named_code(config)])
+    files = _source_files([*objects, *_named_modules(config)])
+    for module in sorted({module for each in given.values() for module in each.modules}):
+        files = files_of_module(module) | files
+    own = {name: file_version(path) for name, path in files.items()}
+    own |= {name: each.version for name, each in given.items()}
     statements = {name: each.statements for name, each in own.items()}
     return {
         "code_sha256": code_sha256(statements),
         "code": _fedsim_code() | statements,
         "own_code": {name: each.sha256 for name, each in own.items()},
-        **({STATEMENTS: statements} if own else {}),
+        **({STATEMENTS: statements, PATHS: _paths_of(files)} if own else {}),
     }
 
 
@@ -49,13 +61,14 @@ def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
     """Return an identity that also has the user's further files which the running command has imported so far."""
     snapshot, known = current_snapshot(), code_versions(identity)
     modules = (snapshot and snapshot.imported) or {}
-    files = {file_name(name, Path(path)): path for name, path in modules.items()}
-    new = {name: file_version(Path(path)) for name, path in files.items() if name not in known}
+    files = {file_name(name, Path(path)): Path(path) for name, path in modules.items()}
+    new = {name: file_version(path) for name, path in files.items() if name not in known}
     if not new:
         return dict(identity)
     return {
         **identity,
         IMPORTED: identity.get(IMPORTED, {}) | {name: each.sha256 for name, each in new.items()},
+        PATHS: identity.get(PATHS, {}) | _paths_of({name: files[name] for name in new}),
         STATEMENTS: identity.get(STATEMENTS, {}) | {name: each.statements for name, each in new.items()},
     }
 
@@ -73,12 +86,14 @@ def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
 
 def own_code(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, CodeVersion]:
     """Return the versions of all code outside fedsim that a run uses. The running command keeps them from now on."""
-    given = given_definitions([name for _, name in named_code(config)])
-    files = _source_files([*objects, *_named_modules(config)])
-    for module in sorted({module for each in given.values() for module in each.modules}):
-        files = files_of_module(module) | files
-    versions = {name: file_version(path) for name, path in files.items()}
-    return versions | {name: each.version for name, each in given.items()}
+    return code_versions(code_entries(config, list(objects)))
+
+
+def _paths_of(files: Mapping[str, Path]) -> dict[str, str]:
+    """Return the entry ``PATHS``. The files of libraries are left out, because an upgrade may remove them."""
+    with contextlib.suppress(OSError, ValueError):  # the working folder is deleted, or on another drive
+        return {name: os.path.relpath(path) for name, path in files.items() if is_user_code(str(path))}
+    return {}
 
 
 def file_version(path: Path) -> CodeVersion:

@@ -76,13 +76,17 @@ def files_of_module(module: str) -> dict[str, Path]:
     return found
 
 
-def file_named(name: str) -> Path | None:
-    """Return the user's file that an import would find for a name such as ``package/module.py``; else None."""
-    words = name.removesuffix(".py").split("/")
-    if not name.endswith(".py") or not all(map(str.isidentifier, words)):  # a stranger's run may have any name
-        return None
-    path = Path(_root_of(words[0]) or os.getcwd(), name)
-    return path if has_source(str(path)) else None
+def file_named(name: str, place: object = None) -> Path | None:
+    """Return the user's file that an import would find for a name such as ``package/module.py``; else None.
+
+    ``place`` is where a stored run has found it, whose code may have extended ``sys.path``.
+    """
+    words, paths = name.removesuffix(".py").split("/"), []
+    if all(map(str.isidentifier, words)):  # a stranger's run may have any name
+        paths.append(os.path.join(_root_of(words[0]) or os.getcwd(), name))
+    if isinstance(place, str):
+        paths.append(os.path.abspath(place))
+    return next((Path(each) for each in paths if each.endswith(".py") and has_source(each)), None)
 
 
 def _files_at(folder: str, stem: str) -> list[str]:
