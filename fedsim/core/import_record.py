@@ -1,4 +1,4 @@
-"""Records the text of each of the user's modules at its import, which Python does not keep.
+"""Records the text of the user's modules and of the strategies at their import, which Python does not keep.
 
 A notebook goes on with the imported text after its file was edited. ``import fedsim`` starts the record.
 """
@@ -21,8 +21,12 @@ RELOADED: set[str] = set()
 """The names of the modules that the program has imported again after an edit."""
 
 
+def _is_edited_by_users(module: str, path: str) -> bool:
+    return module.startswith("fedsim.strategies.") or (not is_fedsim(module) and is_user_code(path))
+
+
 def _record(module: str, path: object) -> None:
-    if isinstance(path, str) and path.endswith(".py") and not is_fedsim(module) and is_user_code(path):
+    if isinstance(path, str) and path.endswith(".py") and _is_edited_by_users(module, path):
         with contextlib.suppress(OSError), open(path, "rb") as file:
             path, entry = os.path.abspath(path), (module, file.read())
             if TEXTS.get(path, entry) != entry:
@@ -35,7 +39,7 @@ class Recorder:
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
         """Record the text of a module that is about to be imported or reloaded."""
-        if is_fedsim(name) or not any(is_user_code(os.path.join(each, "")) for each in path or [""]):
+        if not any(_is_edited_by_users(name, os.path.join(each, "")) for each in path or [""]):
             return
         if spec := PathFinder.find_spec(name, path):
             _record(name, spec.origin)

@@ -22,5 +22,5 @@ def with_files_of(stored: Identity, identity: Identity) -> dict[str, Any]:
     own = code_versions(stored, with_imported=False)
     own |= {name: each for name, each in code_versions(identity).items() if not own.get(name, each).matches(each)}
     statements = {name: each.statements for name, each in own.items()}
-    code = {"code": source_hashes([]) | statements, "code_sha256": code_sha256(statements)}
+    code = {"code": source_hashes([]) | statements, "code_sha256": code_sha256(statements, identity)}
     return {**identity, **code, "own_code": {name: each.sha256 for name, each in own.items()}}

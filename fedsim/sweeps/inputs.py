@@ -17,6 +17,7 @@ from fedsim.runs import Run
 from fedsim.runs.limits import has_final_state
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.prepare import starting_model
+from fedsim.runs.provenance.code.strategy_files import present_statements
 from fedsim.runs.provenance.identity import config_sha256, data_identity, identify, initial_identity
 from fedsim.runs.provenance.ingredients import Identity, Ingredients
 from fedsim.runs.provenance.record import RecordMaker
@@ -114,6 +115,10 @@ class Planned(Ingredients):
     def settings(self) -> Identity:
         record = RecordMaker(self._assembly, self.config).entries(self.config)
         return {**self.identity, **record, "config_sha256": config_sha256(self.config)}
+
+    @override
+    def strategy(self, name: str) -> str | None:
+        return present_statements(name)  # a notebook may have loaded an earlier text than the run's process will
 
     @override
     def data(self, stored: Run) -> Iterator[Identity]:

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import combinations, starmap
+from itertools import combinations, product, starmap
 from typing import Any
 
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH
-from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, stored_files
+from fedsim.runs.provenance.stored_files import (
+    STRATEGIES,
+    CodeVersion,
+    code_versions,
+    entry_of,
+    stored_files,
+    strategy_hashes,
+)
 from fedsim.runs.results import Run
 from fedsim.runs.settings import is_from_python
 
@@ -73,10 +80,16 @@ def _mixed_groups(groups: Mapping[str, Sequence[Run]]) -> dict[str, list[str]]:
 
 
 def _edited_files(groups: Mapping[str, Sequence[Run]], all_runs: Sequence[Run]) -> list[str]:
-    """Return the user's files that differ within a group, or between runs of the command line."""
+    """Return the user's files that differ within a group, or between runs of commands, and the edited strategies."""
     # A script that starts one method after the other is among the files of its runs, and differs on purpose.
     of_commands = [run for run in all_runs if not is_from_python(run.config)]
-    return sorted({name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)})
+    names = {name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)}
+    first: dict[tuple[str, str], str] = {}
+    for run, role in product(all_runs, ("defining", "imported")):
+        for name, statements in strategy_hashes(run.manifest, role).items():
+            if first.setdefault((str(run.manifest.get("fedsim")), name), statements) != statements:
+                names.add(name)
+    return sorted(names)
 
 
 def _has_several(name: str, origins: Sequence[Mapping[str, Any]]) -> bool:
@@ -169,7 +182,9 @@ def _origin(run: Run) -> dict[str, Any]:
     origin["matrix products"] = manifest.get("matrix_products")
     origin["kernel"] = execution.get("kernel") if isinstance(execution, Mapping) else None
     origin |= _gpus(manifest)
-    return origin | ({"code": str(manifest["code_sha256"])[:8]} if "code_sha256" in manifest else {})
+    if "code_sha256" in manifest:  # strategies are compared one by one, because each run uses only some
+        origin["code"] = str(entry_of(manifest, STRATEGIES).get("others_sha256", manifest["code_sha256"]))[:8]
+    return origin
 
 
 def _gpus(manifest: Mapping[str, Any]) -> dict[str, str]:

@@ -13,15 +13,17 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from fedsim.core import __version__
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.provenance.changes import Changes, changes
 from fedsim.runs.provenance.code.hashes import file_version, has_other_fedsim
 from fedsim.runs.provenance.code.imported_files import file_named
+from fedsim.runs.provenance.code.strategy_files import PREFIX, present_statements
 from fedsim.runs.provenance.identity import PROCESSOR, base_sha256, config_sha256, stored_sha256
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.provenance.places import GIVEN_DATA
-from fedsim.runs.provenance.stored_files import PATHS, code_versions, entry_of, file_hashes
+from fedsim.runs.provenance.stored_files import PATHS, code_versions, entry_of, file_hashes, strategy_hashes
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_command
 
@@ -55,6 +57,11 @@ class Ingredients:
     def settings(self) -> Identity:
         """Return the identity with the record of the settings."""
         return self.identity
+
+    def strategy(self, name: str) -> str | None:
+        """Return the hash of the statements of a file in ``strategies/``; None if it is gone."""
+        loaded = {**strategy_hashes(self.identity, "defining"), **strategy_hashes(self.identity, "imported")}
+        return loaded.get(name) or present_statements(name)
 
     def data(self, stored: Run) -> Iterator[Identity]:
         """Yield the hashes of the data, for each way in which a stored run may have read them."""
@@ -112,7 +119,10 @@ class Difference:
     @cached_property
     def code(self) -> dict[str, State]:
         """The state of each source file and each definition of a script that the stored run has used."""
-        return {name: self._state_of_code(name) for name in self._old.code}
+        states = {name: self._state_of_code(name) for name in self._old.code}
+        if self._old.identity.get("fedsim") == __version__:  # an upgrade is no edit
+            states |= dict.fromkeys(self._other_strategies("defining"), State.EDITED)
+        return states
 
     @cached_property
     def files(self) -> dict[str, State]:
@@ -149,7 +159,9 @@ class Difference:
 
     @cached_property
     def has_other_fedsim(self) -> bool:
-        """Whether fedsim's own code differs."""
+        """Whether fedsim's own code differs, apart from the :attr:`edits` and from strategies that are not used."""
+        if self._other_strategies("imported") or set(self._other_strategies("defining")) - set(self.code):
+            return True
         old, new = self._old.identity, self._new.identity
         return old.get("code_sha256") != new.get("code_sha256") and has_other_fedsim(old)
 
@@ -190,7 +202,7 @@ class Difference:
         if is_prepared and self._old.identity.get("code_sha256") != self._new.identity.get("code_sha256"):
             names += [name for name in self._unshared_code() if name not in names]
         if self.has_other_fedsim:
-            names += self._files_of_fedsim()
+            names += self._other_strategies("imported") + self._files_of_fedsim()
             names = names or ["fedsim or of the user's classes"]
         if names:
             more = f" and {len(names) - MAXIMUM_FILES} other files" if len(names) > MAXIMUM_FILES else ""
@@ -213,6 +225,10 @@ class Difference:
             return State.UNKNOWN
         return State.SAME if has_content else State.GONE
 
+    def _other_strategies(self, role: str) -> list[str]:
+        used = strategy_hashes(self._old.identity, role)
+        return [name for name, statements in used.items() if self._new.strategy(name) != statements]
+
     def _unshared_code(self) -> list[str]:
         """Return the code that one run has had at its start, and the other one has not."""
         return sorted(
@@ -228,7 +244,7 @@ class Difference:
         if not (before and now):
             return []
         names = {*before, *now} - {*self._old.code, *self._new.code}
-        return sorted(name for name in names if before.get(name) != now.get(name))
+        return sorted(name for name in names if before.get(name) != now.get(name) and not name.startswith(PREFIX))
 
 
 def _was_temporary(name: str, place: str) -> bool:

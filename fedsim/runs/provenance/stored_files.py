@@ -20,6 +20,10 @@ IMPORTED = "imported_code"
 PATHS = "own_paths"
 """Key of an identity with the path of each of the user's files, relative to the working folder. Since 0.10.0."""
 
+STRATEGIES = "strategies"
+"""Key of an identity, since 0.10.0. ``defining`` and ``imported`` have hashes of files in ``strategies/``, by name.
+``sha256`` covers that whole folder, and ``others_sha256`` all other code. ``code_sha256`` is the hash of these two."""
+
 
 class CodeVersion(NamedTuple):
     """The hashes of one of the user's files or of a notebook's definition: of all bytes, and of the statements."""
@@ -38,6 +42,11 @@ def code_versions(identity: Mapping[str, Any], with_imported: bool = True) -> di
     if with_imported:
         own = {**entry_of(identity, IMPORTED), **own}
     return {str(name): CodeVersion(str(each), str(statements.get(name, each))) for name, each in own.items()}
+
+
+def strategy_hashes(identity: Mapping[str, Any], role: str) -> Mapping[str, str]:
+    """Return the hashes of a run's files in ``strategies/`` that are ``defining`` or ``imported``, by name."""
+    return entry_of(entry_of(identity, STRATEGIES), role)
 
 
 def stored_files(run: Run) -> list[tuple[str, str, str]]:

@@ -16,14 +16,17 @@ from fedsim.core.introspection import is_user_code, is_users, modules_of
 from fedsim.core.snapshot import current_snapshot, read_source
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import given_definitions, is_given
-from fedsim.runs.provenance.code.imported_files import file_name, files_of_module, loaded_files
+from fedsim.runs.provenance.code.imported_files import file_name, files_of_module, imports_of, loaded_files
+from fedsim.runs.provenance.code.strategy_files import all_strategies, used_strategies
 from fedsim.runs.provenance.named_files import file_sha256, values_sha256
 from fedsim.runs.provenance.stored_files import (
     IMPORTED,
     PATHS,
     STATEMENTS,
+    STRATEGIES,
     CodeVersion,
     code_versions,
+    entry_of,
 )
 
 __all__: list[str] = []
@@ -38,8 +41,18 @@ def code_entries(config: Mapping[str, Any], objects: Sequence[Any]) -> dict[str,
     own = {name: file_version(path) for name, path in files.items()}
     own |= {name: each.version for name, each in given.items()}
     statements = {name: each.statements for name, each in own.items()}
+    imports = [module for each in given.values() for module in each.modules]
+    for name, path in files.items():
+        if _is_users_source(path):
+            imports += imports_of(name, read_source(path).text)
+    strategies = {
+        **used_strategies(objects, imports),
+        "sha256": values_sha256(all_strategies()),
+        "others_sha256": _others_sha256(*statements.items()),
+    }
     return {
-        "code_sha256": code_sha256(statements),
+        "code_sha256": code_sha256(statements, {STRATEGIES: strategies}),
+        STRATEGIES: strategies,
         "code": _fedsim_code() | statements,
         "own_code": {name: each.sha256 for name, each in own.items()},
         **({STATEMENTS: statements, PATHS: _paths_of(files)} if own else {}),
@@ -47,14 +60,16 @@ def code_entries(config: Mapping[str, Any], objects: Sequence[Any]) -> dict[str,
 
 
 def has_other_fedsim(identity: Mapping[str, Any]) -> bool:
-    """Return whether a run was made with other source files of fedsim than the present ones."""
+    """Return whether a run was made with other source files of fedsim than the present ones, apart from strategies."""
     statements = {name: each.statements for name, each in code_versions(identity, with_imported=False).items()}
-    return identity.get("code_sha256") != code_sha256(statements)
+    return identity.get("code_sha256") != code_sha256(statements, identity)
 
 
-def code_sha256(own: Mapping[str, str]) -> str:
-    """Return the hash of fedsim's present code together with these hashes of the user's statements."""
-    return _code_sha256(*(_fedsim_code() | dict(own)).items())
+def code_sha256(own: Mapping[str, str], identity: Mapping[str, Any]) -> str:
+    """Return the hash of fedsim's package, of these statements of the user, and of the strategies of an identity."""
+    return values_sha256(
+        {"others": _others_sha256(*own.items()), STRATEGIES: entry_of(identity, STRATEGIES).get("sha256")}
+    )
 
 
 def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
@@ -74,9 +89,9 @@ def with_imported_code(identity: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=8)  # the runs of a study have the same hundreds of files
-def _code_sha256(*files: tuple[str, str]) -> str:
+def _others_sha256(*own: tuple[str, str]) -> str:
     # The name of a notebook's data set depends on the order of a study's scenarios.
-    return values_sha256({sha256 if is_given(name) else name: sha256 for name, sha256 in files})
+    return values_sha256(package_code() | {sha256 if is_given(name) else name: sha256 for name, sha256 in own})
 
 
 def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
@@ -98,11 +113,15 @@ def _paths_of(files: Mapping[str, Path]) -> dict[str, str]:
 
 def file_version(path: Path) -> CodeVersion:
     """Return the version of a source file that the running command uses."""
-    if path.suffix == ".py" and is_user_code(str(path)):
+    if _is_users_source(path):
         source = read_source(path)
         return CodeVersion(source.sha256, source.statements)
     sha256 = file_sha256(path)  # a library may have hundreds of files, which are not worth parsing
     return CodeVersion(sha256, sha256)
+
+
+def _is_users_source(path: Path) -> bool:
+    return path.suffix == ".py" and is_user_code(str(path))
 
 
 def _source_files(parts: Iterable[Any]) -> dict[str, Path]:
@@ -136,16 +155,13 @@ def _named_modules(config: Mapping[str, Any]) -> list[Any]:
 @lru_cache(maxsize=1)  # files may be edited during a run, which does not change the imported modules
 def _fedsim_code() -> dict[str, str]:
     """Return the hashes of fedsim's source files, by the names that they have in an installed package."""
-    package = Path(core.__file__).parents[1]
-    # In a checkout, the strategies are beside the package. In an installed package, they are inside.
-    strategies = package / "strategies" if (package / "strategies").is_dir() else package.parent / "strategies"
-    return package_code() | {f"fedsim/strategies/{path.name}": file_sha256(path) for path in strategies.glob("*.py")}
+    return package_code() | all_strategies()
 
 
 @lru_cache(maxsize=1)
 def package_code() -> dict[str, str]:
-    """Return the hashes of the source files in fedsim's package, by name."""
+    """Return the hashes of the source files in fedsim's package without the strategies, by name."""
     package = Path(core.__file__).parents[1]
-    files = [path for path in package.rglob("*.py") if path.parent.name != "conf"]
+    files = [path for path in package.rglob("*.py") if path.relative_to(package).parts[0] not in ("conf", "strategies")]
     files += package.glob("training/native/*.[ch]")
     return {f"fedsim/{path.relative_to(package).as_posix()}": file_sha256(path) for path in files}
