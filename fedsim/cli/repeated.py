@@ -10,7 +10,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs import Run, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.loading import MARKER
-from fedsim.runs.provenance.ingredients import Difference
+from fedsim.runs.provenance.ingredients import Difference, warn_of_values
 from fedsim.runs.storage.directory import InUseError, check_free, in_use, resume_command
 from fedsim.sweeps.inputs import Planned
 from fedsim.sweeps.members import Action
@@ -48,6 +48,7 @@ def action_for_run(assembly: Assembly) -> Action:
     difference = Difference(stored, Planned.of(assembly))
     if objection := _objection(stored, difference):
         raise ConfigError(f"{refusal}; its run {objection.text}; {_advice(stored, path, objection)}")
+    warn_of_values(difference.values)
     if stored.finished:
         return Action.SKIP
     if assembly.strategy.no_checkpoint_reason is not None:

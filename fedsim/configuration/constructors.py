@@ -29,6 +29,7 @@ from fedsim.core.introspection import is_fedsim, signature
 from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.code.given_code import given_object
+from fedsim.runs.provenance.code.module_values import imported_numbers
 from fedsim.runs.provenance.code.stale_modules import renew_if_stale
 from fedsim.runs.trust import check_import
 
@@ -171,6 +172,7 @@ def locate(dotted: str, key: str) -> Any:
     """
     check_import(dotted, key)
     if (given := given_object(dotted)) is not None:
+        imported_numbers()
         return given
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
@@ -204,6 +206,8 @@ def locate(dotted: str, key: str) -> Any:
     if not hasattr(module, name):
         names = [each for each in dir(module) if not each.startswith("_")]
         raise CodeError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")
+    if not is_fedsim(module_name):
+        imported_numbers()  # before a constructor can change them
     return getattr(module, name)
 
 

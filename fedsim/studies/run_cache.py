@@ -16,9 +16,10 @@ from typing import Any
 from typing_extensions import override
 
 from fedsim.runs import Run
+from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.identity import config_sha256
-from fedsim.runs.provenance.ingredients import Difference, Identity, Ingredients, State
+from fedsim.runs.provenance.ingredients import Change, Difference, Identity, Ingredients, State, warn_of_values
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places
 from fedsim.runs.provenance.stored_files import code_versions, file_hashes, stored_files
@@ -134,6 +135,7 @@ class RunCache:
         self.inputs.forget_data()
         self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
         self._stored = readable_runs(path for stage in (TUNING, FINAL) for path in sorted(folder.glob(f"{stage}/*")))
+        self._named_values: set[str] = set()
         self.kept: set[Path] = set()
         """The runs with changed inputs that ``allow_changes`` has let the study use."""
 
@@ -190,7 +192,7 @@ class RunCache:
                 returned.append(path)
         return [path for path in returned if path in self._stored]
 
-    def folders_for(self, runs: Sequence[PlannedRun], folder: Path) -> list[Path]:
+    def folders_for(self, runs: Sequence[PlannedRun], folder: Path, warn: Warn = print_warning) -> list[Path]:
         """Return for each run the folder of a stored run with the same content, or else a new one, within a stage."""
         by_settings: dict[tuple[Path, str], list[Path]] = {}
         for path in self._stored:
@@ -198,7 +200,7 @@ class RunCache:
                 by_settings.setdefault(self._settings_in(path), []).append(path)
         # The settings of earlier releases lack later keys.
         older = existing_names(folder, [each.config for each in runs]) if by_settings else {}
-        paths, outdated = [], dict[Path, list[str]]()
+        paths, outdated, values = [], dict[Path, list[str]](), dict[str, Change]()
         for run in runs:
             alike = by_settings.get((folder, _settings_key(run.config, run.choices)), [])
             if name := older.get(member_key(run.config, run.choices)):
@@ -206,6 +208,8 @@ class RunCache:
             changes = {path: self._changes(run, path) for path in alike if self._has_places_of(run, path)}
             if same := [path for path, names in changes.items() if not names]:
                 paths.append(home(same[0]))
+                if same[0] in self._stored and not self._rerun:
+                    values |= self.difference(run, self._stored[same[0]]).values
                 continue
             # A run whose inputs are all present ones belongs to another scenario.
             old = {path: names for path, names in changes.items() if not self._has_present_inputs(self._stored[path])}
@@ -218,6 +222,7 @@ class RunCache:
         self.inputs.forget_data()
         if outdated:
             self._exchange(outdated)
+        warn_of_values(values, self._named_values, warn)
         return paths
 
     def _changes(self, run: PlannedRun, path: Path) -> list[str]:

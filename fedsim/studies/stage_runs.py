@@ -109,7 +109,7 @@ class StageRuns:
         """Return the runs to launch, with the names of their folders. Equal runs of two methods share one."""
         launched = {each.name for each in self._placed.values()}
         new = [each for each in runs if each.name not in self._placed]
-        for run, path in zip(new, self._cache.folders_for(new, self.folder), strict=True):
+        for run, path in zip(new, self._cache.folders_for(new, self.folder, self._warn), strict=True):
             self._placed[run.name] = run._replace(name=path.name, has_folder=True)
         distinct = {self._placed[each.name].name: self._placed[each.name] for each in runs}
         waiting = [each for each in distinct.values() if each.name not in self.failed]

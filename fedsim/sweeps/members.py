@@ -40,7 +40,7 @@ from fedsim.runs.provenance.identity import (
     data_identity,
     data_path,
 )
-from fedsim.runs.provenance.ingredients import Difference
+from fedsim.runs.provenance.ingredients import Difference, warn_of_values
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.runs.storage.recompute import announce, predecessor
@@ -163,6 +163,8 @@ def _action_for(
         )
     if data is not None and difference.has_other_data:
         raise _error_of_other_data(path, data_path(assembly.config), offers_redo)
+    if offers_redo:  # a study warns itself, and the process of a run has its own timestamps
+        warn_of_values(difference.values)
     advice = ""
     if offers_redo and difference.edits:
         advice = "; add --redo (in Python: redo=True) to repeat all runs whose files you have edited"

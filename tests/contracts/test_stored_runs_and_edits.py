@@ -95,6 +95,7 @@ COMMANDS = {
 NOTHING = "accept accept accept accept accept accept accept accept"
 INPUT = "refuse refuse refuse refuse warn repeat repeat refuse"
 DATA = "refuse refuse refuse refuse refuse repeat repeat refuse"
+VALUE = "warn warn warn warn warn warn warn accept"
 VERSION = "refuse refuse refuse refuse warn warn warn accept"
 PROCESSOR = "refuse refuse refuse accept warn warn warn accept"
 
@@ -104,6 +105,8 @@ EDITS = {
     "import": (lambda: replace("crossed_config.py", "1.0", "0.5"), "crossed_config.py", INPUT),
     "importlib": (lambda: replace("crossed_late.py", "0.9", "0.5"), "crossed_late.py", INPUT),
     "deleted": (lambda: Path("crossed_late.py").unlink(), "crossed_late.py", INPUT),
+    "value": (lambda: replace("flags.json", "1.0", "0.5"), "FLAGS.factor was 1.0 and is 0.5", VALUE),
+    "text": (lambda: replace("flags.json", "secret", "other"), "crossed_config", NOTHING),
     "named file": (lambda: replace("split.json", "1], [2,", "1, 2], ["), "split.json", INPUT),
     "data": (lambda: write_data(2), " data", DATA),
     "upgrade": (lambda: made_with(python="3.0"), "python 3.0", VERSION),

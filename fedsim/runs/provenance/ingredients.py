@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 
 from fedsim.core import __version__
 from fedsim.core.gpu_keys import GPU_KEYS
+from fedsim.core.repeats import shown_texts
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
+from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.changes import Changes, changes
 from fedsim.runs.provenance.code.hashes import file_version, has_other_fedsim
 from fedsim.runs.provenance.code.imported_files import file_named
@@ -23,7 +25,7 @@ from fedsim.runs.provenance.code.strategy_files import PREFIX, present_statement
 from fedsim.runs.provenance.identity import PROCESSOR, base_sha256, config_sha256, stored_sha256
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.provenance.places import GIVEN_DATA
-from fedsim.runs.provenance.stored_files import PATHS, code_versions, entry_of, file_hashes, strategy_hashes
+from fedsim.runs.provenance.stored_files import PATHS, VALUES, code_versions, entry_of, file_hashes, strategy_hashes
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_command
 
@@ -38,6 +40,9 @@ runs of a sweep before their modules are built, and a process whose Ray workers 
 MAXIMUM_FILES = 3
 """Maximum number of changed files that a message names."""
 
+
+MOST_NAMED = 8
+"""The number of changed values that a warning names."""
 
 THE_DATA = "the data"
 
@@ -139,6 +144,17 @@ class Difference:
                 else:
                     states[key] = State.UNKNOWN
         return states
+
+    @cached_property
+    def values(self) -> dict[str, Change]:
+        """The numbers in the user's modules that differ although no code was edited, by variable."""
+        if self.edits:
+            return {}
+        before, now, found = entry_of(self._old.identity, VALUES), entry_of(self._new.identity, VALUES), {}
+        for file in sorted(before.keys() & now.keys()):
+            old, new = entry_of(before, file), entry_of(now, file)
+            found |= {name: Change(old.get(name, "unset"), new.get(name, "unset")) for name in {**old, **new}}
+        return {name: each for name, each in found.items() if each.before != each.now}
 
     @cached_property
     def has_other_data(self) -> bool:
@@ -245,6 +261,21 @@ class Difference:
             return []
         names = {*before, *now} - {*self._old.code, *self._new.code}
         return sorted(name for name in names if before.get(name) != now.get(name) and not name.startswith(PREFIX))
+
+
+def warn_of_values(values: Mapping[str, Change], named: set[str] | None = None, warn: Warn = print_warning) -> None:
+    """Warn of the :attr:`Difference.values` of reused runs, once for each. ``named`` collects them."""
+    if named is None:
+        named = shown_texts()
+    texts = [f"{name} was {old} and is {new}" for name, (old, new) in values.items() if f"{name}={new}" not in named]
+    named.update(f"{name}={each.now}" for name, each in values.items())
+    if len(texts) > MOST_NAMED:
+        texts[MOST_NAMED:] = [f"{len(texts) - MOST_NAMED} more differ"]
+    if texts:
+        warn(
+            f"stored runs are reused although values in your modules have changed: {', '.join(texts)}; if this affects "
+            "the results, give another out, or start the runs again with overwrite=true"
+        )
 
 
 def _was_temporary(name: str, place: str) -> bool:

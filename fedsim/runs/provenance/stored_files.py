@@ -20,6 +20,9 @@ IMPORTED = "imported_code"
 PATHS = "own_paths"
 """Key of an identity with the path of each of the user's files, relative to the working folder. Since 0.10.0."""
 
+VALUES = "own_values"
+"""Key of a command's identity with the numbers in each of the user's modules after its import. Since 0.10.0."""
+
 STRATEGIES = "strategies"
 """Key of an identity, since 0.10.0. ``defining`` and ``imported`` have hashes of files in ``strategies/``, by name.
 ``sha256`` covers that whole folder, and ``others_sha256`` all other code. ``code_sha256`` is the hash of these two."""

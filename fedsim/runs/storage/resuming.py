@@ -17,15 +17,13 @@ from fedsim.runs.provenance.changes import continued_identity
 from fedsim.runs.provenance.identity import (
     stored_sha256,
 )
-from fedsim.runs.provenance.ingredients import THE_DATA, Difference, Ingredients
+from fedsim.runs.provenance.ingredients import MOST_NAMED, THE_DATA, Difference, Ingredients
 from fedsim.runs.provenance.loaded_data import loaded_sha256
+from fedsim.runs.provenance.stored_files import VALUES
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
 from fedsim.runs.storage.directory import resume_command
 from fedsim.runs.storage.recorder import CONTINUED, STARTED_IN
-
-MOST_NAMED = 8
-"""The number of changed values that a warning names."""
 
 OF_A_RESUME = ("resume", "allow_changes", "overwrite")
 """The arguments of ``simulate`` that differ between a start and a resume. Scripts keep them among their flags."""
@@ -68,6 +66,8 @@ def check_resumable(
     _warn_of_values([*arguments, *evidence])
     identity = continued_identity(stopped, identity)
     kept = {key: old_identity[key] for key in (STARTED_IN, CONTINUED) if key in old_identity}
+    if difference.values:  # later commands must go on warning
+        kept[VALUES] = old_identity[VALUES]
     if settings:
         check_new_limits(stopped, config)
         _warn_of_planned_length(stopped.config, config)

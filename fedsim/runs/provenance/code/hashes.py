@@ -17,6 +17,7 @@ from fedsim.core.snapshot import current_snapshot, read_source
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import given_definitions, is_given
 from fedsim.runs.provenance.code.imported_files import file_name, files_of_module, imports_of, loaded_files
+from fedsim.runs.provenance.code.module_values import imported_numbers
 from fedsim.runs.provenance.code.strategy_files import all_strategies, used_strategies
 from fedsim.runs.provenance.named_files import file_sha256, values_sha256
 from fedsim.runs.provenance.stored_files import (
@@ -24,10 +25,12 @@ from fedsim.runs.provenance.stored_files import (
     PATHS,
     STATEMENTS,
     STRATEGIES,
+    VALUES,
     CodeVersion,
     code_versions,
     entry_of,
 )
+from fedsim.runs.settings import is_command
 
 __all__: list[str] = []
 
@@ -56,6 +59,7 @@ def code_entries(config: Mapping[str, Any], objects: Sequence[Any]) -> dict[str,
         "code": _fedsim_code() | statements,
         "own_code": {name: each.sha256 for name, each in own.items()},
         **({STATEMENTS: statements, PATHS: _paths_of(files)} if own else {}),
+        **({VALUES: _numbers_of(files)} if files and is_command(config) else {}),
     }
 
 
@@ -102,6 +106,11 @@ def source_hashes(parts: Iterable[Any]) -> dict[str, str]:
 def own_code(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, CodeVersion]:
     """Return the versions of all code outside fedsim that a run uses. The running command keeps them from now on."""
     return code_versions(code_entries(config, list(objects)))
+
+
+def _numbers_of(files: Mapping[str, Path]) -> dict[str, dict[str, str]]:
+    numbers, paths = imported_numbers(), {name: os.path.abspath(path) for name, path in files.items()}
+    return {name: numbers[path] for name, path in paths.items() if path in numbers}
 
 
 def _paths_of(files: Mapping[str, Path]) -> dict[str, str]:

@@ -1,42 +1,103 @@
-"""Finds values that a script has assigned in one of the user's modules, which the runs of its sweep import anew.
+"""Reads the values in the user's modules, which the hashes of their files do not cover.
 
-They are not sent, because a run's identity has the hashes of files: a stored run would count for any value.
+A module may parse flags or read a file at its import, and a script may assign to its variables. Other values never
+repeat a run, because one of them may be a timestamp.
 """
 
 from __future__ import annotations
 
 import reprlib
+import sys
 from collections.abc import Iterator, Mapping
-from types import FunctionType
-from typing import Any
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
 
-from fedsim.core.introspection import is_users
+from fedsim.core.import_record import TEXTS
+from fedsim.core.introspection import is_fedsim, is_users
+from fedsim.core.snapshot import imported_text
 from fedsim.pool.transport import user_modules
 from fedsim.problems.torch_modules.references import parts_of
+from fedsim.runs.provenance.named_files import values_sha256
 
 __all__: list[str] = []
 
 _PLAIN = (type(None), bool, int, float, str)
 
+_MOST_VALUES = 200
+"""A variable with more values, such as a vocabulary, is recorded as one hash."""
+
+
+class _Noted(NamedTuple):
+    """The numbers of a module, and what tells its import from a later one."""
+
+    spec: object
+    text: bytes
+    numbers: dict[str, str]
+
+
+_noted: dict[str, _Noted] = {}
+
 
 def module_values() -> dict[str, str]:
     """Return the plain values in the user's loaded modules and in their classes and objects, as texts by path."""
-    return {path: text for name, module in user_modules().items() for path, text in _values(name, vars(module), 3)}
+    modules = user_modules().items()
+    return {path: reprlib.repr(each) for name, module in modules for path, each in _values(name, vars(module))}
 
 
-def _values(prefix: str, variables: Mapping[Any, Any], depth: int) -> Iterator[tuple[str, str]]:
+def imported_numbers() -> dict[str, dict[str, str]]:
+    """Return the numbers and booleans of each of the user's loaded modules, by the absolute path of its file.
+
+    They are those from the first call after its import, so a counter that constructors or runs raise does not change.
+    """
+    numbers = {}
+    for path, (name, _) in list(TEXTS.items()):
+        if not is_fedsim(name) and (text := imported_text(path)) is not None:
+            module, noted = sys.modules[name], _noted.get(path)
+            if noted is None or noted.spec is not module.__spec__ or noted.text != text:
+                _noted[path] = _Noted(module.__spec__, text, _numbers_in(module))
+            numbers[path] = _noted[path].numbers
+    return numbers
+
+
+def _numbers_in(module: ModuleType) -> dict[str, str]:
+    numbers = {}
+    for name, variable in list(vars(module).items()):
+        values = _values(module.__name__, {name: variable})
+        found = {path: _short(each) for path, each in values if not _has_text(each)}  # a text may be a password
+        if len(found) > _MOST_VALUES:
+            found = {f"{module.__name__}.{name}": f"{len(found)} values ({values_sha256(found)[:16]})"}
+        numbers |= found
+    return numbers
+
+
+def _has_text(value: Any) -> bool:
+    return isinstance(value, str) or (isinstance(value, list | tuple) and any(map(_has_text, value)))
+
+
+def _short(value: Any) -> str:
+    """Return a value as a text. That of a long list ends with the hash of all items."""
+    text = reprlib.repr(value)
+    if "..." in text:
+        return f"{text} ({values_sha256({'': value})[:16]})"
+    return text
+
+
+def _values(prefix: str, variables: Mapping[Any, Any], depth: int = 3) -> Iterator[tuple[str, Any]]:
     for key, value in variables.items():
         if not isinstance(key, str) or key.startswith("_"):  # caches and counters
             continue
         if type(value) in _PLAIN or (type(value) in (list, tuple) and all(type(each) in _PLAIN for each in value)):
-            yield f"{prefix}.{key}", reprlib.repr(value)
+            yield f"{prefix}.{key}", value
         elif depth > 1 and type(value) is not FunctionType:
             inner = vars(value) if isinstance(value, type) and is_users(value) else parts_of(value)
             yield from _values(f"{prefix}.{key}", inner, depth - 1)
 
 
 def lost_value(of_script: Mapping[str, str]) -> str:
-    """Return a warning if this process has another value than the :func:`module_values` of a script; else nothing."""
+    """Return a warning if this process has another value than the :func:`module_values` of a script; else nothing.
+
+    They are not sent to the runs, because a stored run would then count for any value.
+    """
     own = module_values() if of_script else {}
     return next(
         (
