@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
 from functools import wraps
 from operator import mul
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +19,8 @@ from fedsim.core.introspection import Overridable
 from fedsim.core.vectors import weighted_sum
 from fedsim.federation import Federation, Reply
 from fedsim.problems.base import WEIGHTINGS
+
+_Method = TypeVar("_Method", bound=Callable[..., Tensor])
 
 
 def reply_weights(replies: Sequence[Reply], weighting: str) -> list[float]:
@@ -128,11 +129,6 @@ class Mean(Overridable, Recorded):
     _fedsim_unpublished = 0
     """The number of calls, less that of the published models. It shows whether a strategy calls the rule."""
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        if inspect.isfunction(method := vars(cls).get("__call__")):
-            cls.__call__ = _counting(method)  # type: ignore[method-assign]
-        super().__init_subclass__(**options)
-
     def check(self, updates: int) -> None:
         """Reject settings that do not fit the number of updates that the strategy usually combines into one model.
 
@@ -153,7 +149,9 @@ class Mean(Overridable, Recorded):
         return weighted_sum(updates, weights if discounts is None else map(mul, weights, discounts))
 
 
-def _counting(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def counting_results(method: _Method) -> _Method:
+    """Decorate the ``__call__`` of a rule, so that a run notices a model that was computed without it."""
+
     @wraps(method)
     def call(self: Mean, /, *args: Any, **kwargs: Any) -> Tensor:
         before = self._fedsim_unpublished  # a call of `super()` must not count again
@@ -162,4 +160,4 @@ def _counting(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
         return result
 
     vars(call)["counts_results"] = True
-    return call
+    return cast(_Method, call)

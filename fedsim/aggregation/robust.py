@@ -36,7 +36,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.aggregation.means import Mean
+from fedsim.aggregation.means import Mean, counting_results
 from fedsim.core.checks import MOST_ITERATIONS, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError, warn_once
 
@@ -48,6 +48,7 @@ class RobustRule(Mean, ABC):
     """Base class of the rules. A subclass defines :meth:`combine`."""
 
     @override
+    @counting_results
     def __call__(
         self, updates: Sequence[Tensor], weights: Sequence[float], discounts: Sequence[float] | None = None
     ) -> Tensor:

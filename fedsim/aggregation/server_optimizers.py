@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections import Counter
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -16,6 +15,8 @@ from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.vectors import widened
+
+_Method = TypeVar("_Method", bound=Callable[..., Tensor])
 
 CALLS_BY_CLASS: Counter[str] = Counter()
 """How often this process has called server optimizers. Not by object, because a strategy may call copies of its own."""
@@ -27,11 +28,6 @@ class PlainStep(Recorded):
     An optimizer may have state, such as a velocity, so each run needs another object. The state is in float32
     or better, also if the model is not.
     """
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        if inspect.isfunction(method := vars(cls).get("__call__")):
-            cls.__call__ = _counting(method)  # type: ignore[method-assign]
-        super().__init_subclass__(**options)
 
     def __call__(self, step: Tensor) -> Tensor:
         """Return the vector ``[d]`` that is added to the model. Strategies call this once for each new model.
@@ -47,22 +43,18 @@ class PlainStep(Recorded):
 
 
 def counts_calls(server: object) -> bool:
-    """Return whether ``CALLS_BY_CLASS`` has the calls of an object. Those of the plain step are not counted."""
+    """Return whether ``CALLS_BY_CLASS`` has all calls of an object: not of the plain step or a user's ``__call__``."""
     return isinstance(server, PlainStep) and hasattr(server.__call__, "counts_calls")
 
 
-def _counting(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _counting(method: _Method) -> _Method:
     @wraps(method)
     def call(self: PlainStep, /, *args: Any, **kwargs: Any) -> Tensor:
-        _count(self)  # not inline: a notebook's class is pickled with copies of the variables that this code names
+        CALLS_BY_CLASS[dotted_name(self)] += 1
         return method(self, *args, **kwargs)
 
     vars(call)["counts_calls"] = True
-    return call
-
-
-def _count(server: PlainStep) -> None:
-    CALLS_BY_CLASS[dotted_name(server)] += 1
+    return cast(_Method, call)
 
 
 class Momentum(PlainStep):
@@ -81,6 +73,7 @@ class Momentum(PlainStep):
         self.velocity: Tensor | float = 0.0
 
     @override
+    @_counting
     def __call__(self, step: Tensor) -> Tensor:
         self.velocity = self.momentum * self.velocity + widened(step)
         return self.velocity.to(step.dtype, copy=True)
@@ -118,6 +111,7 @@ class NesterovMomentum(PlainStep):
         self.steps = 0
 
     @override
+    @_counting
     def __call__(self, step: Tensor) -> Tensor:
         dtype, step = step.dtype, widened(step)
         self.sum = self.sum + step
@@ -156,6 +150,7 @@ class Adagrad(PlainStep):
         self.v: Tensor | None = None
 
     @override
+    @_counting
     def __call__(self, step: Tensor) -> Tensor:
         dtype, step = step.dtype, widened(step)
         v = torch.full_like(step, self.tau**2) if self.v is None else self.v

@@ -42,6 +42,7 @@ Mironov et al. 2019 (arXiv 1908.10530), with the conversion to epsilon of Canonn
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -52,7 +53,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.aggregation import Mean
+from fedsim.aggregation.means import Mean, counting_results
 from fedsim.communication.renyi import ORDERS, divergences
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_optional_number
@@ -263,6 +264,12 @@ class PrivateMean(Mean):
     _carried: tuple[int, Tensor] | None = None
     """After a deployment has restarted with a new seed: ``calls`` at that time, and ``N`` of the model before."""
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        # A model without the noise would make epsilon false, so the calls of a user's rule are checked, too.
+        if inspect.isfunction(method := vars(cls).get("__call__")):
+            cls.__call__ = counting_results(method)  # type: ignore[method-assign]
+        super().__init_subclass__(**options)
+
     def __init__(
         self, privacy: GaussianNoise, planned_updates: float, randomness: Randomness, chosen_noise: float | None = None
     ) -> None:
@@ -296,6 +303,7 @@ class PrivateMean(Mean):
         return self._noise[0] > 0
 
     @override
+    @counting_results
     def __call__(
         self, updates: Sequence[Tensor], weights: Sequence[float], discounts: Sequence[float] | None = None
     ) -> Tensor:

@@ -10,6 +10,7 @@ from support.bypassing import as_of_release
 from support.changing_rules import GrowingRounds
 
 import fedsim
+from fedsim.aggregation.server_optimizers import Momentum, NesterovMomentum
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.optimizers import ExponentialDecay
 from fedsim.simulation import method_attributes
@@ -156,11 +157,12 @@ class Halved(fedsim.PlainStep):
 
 
 @pytest.mark.repeats_except(3)
-@pytest.mark.parametrize("server", [None, fedsim.Adam(), Halved()])
+@pytest.mark.parametrize("server", [None, fedsim.Adam(), Momentum(), NesterovMomentum(), Halved()])
 @pytest.mark.parametrize("kind", [WithoutServer, AsynchronousWithoutServer, WithCopies, GrowingRounds])
 def test_an_unused_server_optimizer_gets_one_warning(kind, server, caplog):
     simulate(kind(server=server))
-    is_unused = server is not None and kind in (WithoutServer, AsynchronousWithoutServer)
+    is_included = server is not None and not isinstance(server, Halved)
+    is_unused = is_included and kind in (WithoutServer, AsynchronousWithoutServer)
     assert caplog.text.count("without calling self.server(step)") == is_unused
 
 

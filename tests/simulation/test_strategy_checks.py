@@ -4,7 +4,7 @@ import pytest
 
 import fedsim
 from fedsim.aggregation.robust import Median
-from fedsim.communication.privacy import GaussianNoise
+from fedsim.communication.privacy import GaussianNoise, PrivateMean
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedat import FedAT
@@ -54,13 +54,40 @@ class Skipping(FedAvg):
         return super().aggregate(fed, replies)
 
 
-@pytest.mark.parametrize("rule", [Median, Smallest])
+@pytest.mark.parametrize("rule", [Median, passing_on(Median, "combine")])
 def test_a_model_without_the_aggregator_is_noticed(rule, caplog):
     with pytest.raises(fedsim.ConfigError, match=r"Skipping has computed a model without calling self\.aggregator"):
         bits(Skipping(aggregator=rule()))
     for members in ({"skipped": 2}, {"calls_aggregator": True}):
         bits(type("Other", (Skipping,), members)(aggregator=rule()))
     assert caplog.text.count("Other has computed a model without") == 2
+
+
+@pytest.mark.parametrize("base", [fedsim.Mean, Median, fedsim.PlainStep, fedsim.Adam])
+def test_a_subclass_keeps_its_own_call(base):
+    def call(self, *given):
+        return base.__call__(self, *given)
+
+    assert type("Own", (base,), {"__call__": call}).__call__ is call
+
+
+def test_an_own_call_need_not_reach_the_included_one(caplog):
+    rule = type("Own", (Median,), {"__call__": Smallest.__call__})
+    server = type("Own", (fedsim.Adam,), {"__call__": lambda self, step: step})
+    found = bits(FedAvg(weighting="uniform", aggregator=rule(), server=server()))
+    assert found == bits(FedAvg(weighting="uniform", aggregator=Smallest()))
+    assert not caplog.text
+
+
+def test_a_users_private_mean_is_checked():
+    class Replacing(Skipping):
+        calls_aggregator, skipped = True, 3
+
+        def start(self, fed):
+            self.aggregator.__class__ = passing_on(PrivateMean, "__call__")
+
+    with pytest.raises(fedsim.ConfigError, match="which adds the noise"):
+        bits(Replacing(weighting="uniform"), privacy=GaussianNoise())
 
 
 def test_a_method_that_needs_the_mean_still_does_in_a_subclass():
