@@ -33,7 +33,6 @@ def adapt(cls: Any, base: type, path: str) -> None:
         if old in own and not any(hasattr(each, old) for each in cls.__bases__) and not is_used(cls, old):
             warn(f"{cls.__name__}.{old} is not called any more: overriding it", f"fedsim.{new}", level)
     if path == "strategy.Synchronous" and any(map(_uses_round_state, own.values())):
-        warn(f"the state of self.round in {cls.__name__}", "self.draws and self.selection_probability", level)
         cls.round = property(_round_view, _set_round)
     if path == "devices.network.Network" and "prepare" in own and cls.bandwidths is vars(base)["bandwidths"]:
         warn(f"setting the bandwidths in {cls.__name__}.prepare", "the method bandwidths", level)
@@ -82,13 +81,17 @@ def _uses_round_state(function: Any) -> bool:
     code = function.__code__ if inspect.isfunction(function) else function
     if not inspect.iscode(code):
         return False
-    names = [each.argval if "LOAD" in each.opname else None for each in dis.get_instructions(code)]
-    found = any(first == "round" and str(name) in ROUND_STATE for first, name in pairwise(names))
-    return found or any(map(_uses_round_state, code.co_consts))
+    loads = pairwise(each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
+    owners = [
+        first.argval
+        for first, then in loads
+        if then.opname in ("LOAD_ATTR", "LOAD_METHOD") and then.argval in ROUND_STATE
+    ]
+    return "round" in owners or any(map(_uses_round_state, code.co_consts))
 
 
 def _round_view(self: Any) -> Any:
-    return import_module("fedsim.retired.rounds").OldRound.of(vars(self)["round"], self)
+    return import_module("fedsim.retired.rounds").RoundView.of(vars(self)["round"], self)
 
 
 def _set_round(self: Any, round: Any) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from fedsim.federation import Federation, Reply, Task, Timer
+from fedsim.legacy.table import ROUND_STATE, warn
 from fedsim.strategy import Round, Synchronous
 
 
@@ -79,3 +80,13 @@ class OldRound(Round):
         server._completed += server._running
         replies, server._replies, server._awaited, server._running = server._replies, [], set(), False
         return replies
+
+
+class RoundView(OldRound):
+    """``self.round`` of a user's synchronous strategy, which warns when an old member is used."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name not in ROUND_STATE:
+            return super().__getattribute__(name)
+        warn(f"the state of self.round in {type(self._server).__name__}", "self.draws and self.selection_probability")
+        return getattr(OldRound.of(self, self._server), name)

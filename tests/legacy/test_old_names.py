@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -232,8 +233,27 @@ def test_a_synchronous_strategy_reads_the_number_of_its_round() -> None:
             seen.append([(self.round.number, self.round.deadline) for _ in replies])
             return fed.model - self.rate * fedsim.mean_direction(replies, self.rate)
 
-    assert_same(simulate(Numbered()), simulate(FedAvg(weighting="uniform")))
+    with pytest.warns(FedsimDeprecationWarning, match=r"the state of self\.round in Numbered"):
+        assert_same(simulate(Numbered()), simulate(FedAvg(weighting="uniform")))
     assert seen == [[(number, 90.0)] * 2 for number in (1, 2, 3)]
+
+
+def test_other_uses_of_the_word_round_are_not_deprecated(recwarn: pytest.WarningsRecorder) -> None:
+    seen: list[Any] = []
+
+    class Comparing(FedAvg):
+        def aggregate(self, fed: fedsim.Federation, replies: Any, number: int = 2) -> torch.Tensor:
+            seen.append((fed.round == number, round(number), {"round": number}, fed.round, replies))
+            return super().aggregate(fed, replies)
+
+    class Recording(FedAvg):
+        def aggregate(self, fed: fedsim.Federation, replies: Any) -> torch.Tensor:
+            round = SimpleNamespace(replies=replies, deadline=self.round.deadline)
+            return super().aggregate(fed, round.replies)
+
+    assert_same(simulate(Comparing()), simulate(Recording()))
+    assert "round" not in vars(Comparing)
+    assert not [each for each in recwarn if each.category is FedsimDeprecationWarning]
 
 
 def test_old_base_classes_give_todays_methods() -> None:
