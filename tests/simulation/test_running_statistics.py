@@ -186,3 +186,27 @@ def test_an_edge_that_still_has_the_first_model_gets_no_warning(caplog: pytest.L
     system = fedsim.System(UniformCompute(), edges=Edges(count=3))
     with_batch_norm(HierFAVG(edge_rounds=4, cloud="buffered", buffer_size=2), system=system)
     assert "initial BatchNorm statistics" not in caplog.text
+
+
+OLD_STARTS = {
+    "two rounds old": lambda models: models[-3:][0],
+    "the first": lambda models: models[0],
+    "mean of old ones": lambda models: torch.stack([models[0], models[0], *models[:-2]]).mean(dim=0),
+    "rounded": lambda models: models[-3:][0].half().float(),
+    "pruned": lambda models: nn.functional.hardshrink(models[-3:][0], 0.2),
+    "rolled back": lambda models: models[0] if len(models) == 3 else None,
+}
+
+
+@pytest.mark.repeats_except(3)
+@pytest.mark.parametrize("start", OLD_STARTS)
+def test_an_old_global_model_gets_no_warning(start: str, caplog: pytest.LogCaptureFixture) -> None:
+    models = []
+
+    class Delayed(FedAvg):
+        def dispatch(self, fed: Any, clients: Any) -> list[int]:
+            models.append(fed.model)
+            return fed.dispatch(clients, start=OLD_STARTS[start](models))
+
+    assert with_batch_norm(Delayed()).model["1.running_mean"].all()
+    assert "initial BatchNorm statistics" not in caplog.text
