@@ -35,6 +35,7 @@ from fedsim.core.randomness import Draw
 from fedsim.core.shortcuts import ending_override
 from fedsim.core.vectors import Layout, clipping_factors
 from fedsim.optimizers import Optimizer, Schedule
+from fedsim.optimizers.warmup import enable_warmup
 from fedsim.optimizers.base import Memory
 
 MAX_STEPS = 10**9
@@ -251,6 +252,7 @@ class LocalSGD(Overridable, Recorded):
         """
         if isinstance(self.lr, list):
             raise _rates_differ("the strategy calls rate() of its local rule")
+        enable_warmup(self.schedule)  # `%autoreload` may have replaced its `__call__`
         return self.lr * self.schedule(round)
 
     @property

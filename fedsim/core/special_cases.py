@@ -24,6 +24,9 @@ MISREAD_GRAPH = "misread_graph"
 BROADCAST, IGNORED_CLASS, UNPADDED = "broadcast_function", "ignored_class", "unpadded_evaluation"
 """Keys of the manifest of a run that an earlier release has begun with a wrong loss or metric."""
 
+HIDDEN_SCHEDULE = "hidden_schedule"
+"""Key of the manifest of a run in which release 0.9.0 has called the wrong base class of a schedule."""
+
 GPU_ROUNDING = "gpu_rounding"
 """A GPU has run fused backward passes in stacks, large pieces of DP-SGD, the strict mode or the server's passes."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, SupportsIndex, cast
 
 import numpy as np
 from torch import Tensor
@@ -14,7 +14,7 @@ from fedsim.core.arguments import Calls, Recorded, stored_setting
 from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import row_norms
-from fedsim.optimizers.warmup import accept_warmup, warming_up, with_warmup, wrap_method
+from fedsim.optimizers.warmup import accept_warmup, create_with_warmup, enable_warmup, warming_up, with_warmup
 
 
 @with_warmup
@@ -36,14 +36,29 @@ class Schedule(Recorded):
     else:
 
         def __new__(cls, /, *args, **kwargs):
-            """Let a user's constructor take ``warmup``. That of a dataclass does not exist in ``__init_subclass__``."""
+            """Let a user's constructor take ``warmup``."""
             if "warmup" in kwargs:
                 accept_warmup(cls)
             return super().__new__(cls, *args, **kwargs)
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        wrap_method(cls, "__call__", warming_up)
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        """Let a pickle enable the warm-up of a user's class, which another process has not wrapped yet."""
+        reduced = super().__reduce_ex__(protocol)
+        if not self._fedsim_warmup or isinstance(reduced, str):
+            return reduced
+        return create_with_warmup, (*reduced[:2], self._fedsim_warmup), *reduced[2:]
+
+    def __setstate__(self, state: Any) -> None:
+        """Also enable it for pickles of 0.9.0. This alone would miss a class with its own ``__setstate__``."""
+        if inherited := getattr(super(), "__setstate__", None):
+            inherited(state)
+        elif isinstance(state, tuple):  # of a class with slots
+            vars(self).update(state[0] or {})
+            for name, value in state[1].items():
+                setattr(self, name, value)
+        else:
+            vars(self).update(state)
+        enable_warmup(self)
 
     @warming_up
     def __call__(self, round: int) -> float:
@@ -71,6 +86,7 @@ class ExponentialDecay(Schedule):
         self.factor = check_number("factor", self.factor, above=0, maximum=1)
 
     @override
+    @warming_up
     def __call__(self, round: int) -> float:
         return self.factor**round
 
@@ -105,6 +121,7 @@ class StepDecay(Schedule):
         _checked_milestones(self.__milestones(), self.every)
 
     @override
+    @warming_up
     def __call__(self, round: int) -> float:
         if (milestones := self.__milestones()) is not None:
             return self.factor ** sum(round >= each for each in milestones)
@@ -148,6 +165,7 @@ class LinearDecay(Schedule):
         self.rounds = check_int("rounds", self.rounds, minimum=1)
 
     @override
+    @warming_up
     def __call__(self, round: int) -> float:
         return self.at(min(round / self.rounds, 1.0))
 
@@ -247,5 +265,6 @@ class RefinedDecay(Schedule):
         self._factors: list[float] = (factors / factors.max()).clip(0).tolist()
 
     @override
+    @warming_up
     def __call__(self, round: int) -> float:
         return self._factors[round] if round < len(self._factors) else 0.0

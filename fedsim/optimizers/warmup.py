@@ -1,6 +1,7 @@
 """Gives every schedule the keyword ``warmup``.
 
 It is no field of ``Schedule``, which would reorder the arguments of a subclass that has such a field itself.
+A user's class stays as it was written until one of its objects gets this keyword.
 """
 
 from __future__ import annotations
@@ -8,37 +9,29 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from types import FunctionType
+from typing import Any, TypeVar, cast
 
-from fedsim.core.arguments import store_setting, stored_setting
+from fedsim.core.arguments import Recorded, store_setting, stored_setting
 from fedsim.core.checks import check_int
 from fedsim.core.introspection import is_fedsim
 
 __all__: list[str] = []
 
 _Class = TypeVar("_Class", bound=type[Any])
+_Method = TypeVar("_Method", bound=Callable[..., float])
 
 
-def warming_up(call: Any) -> Callable[..., float]:
-    """Return a schedule's ``__call__`` with the warm-up, which a call by ``super()`` does not apply again."""
-
-    @functools.wraps(call)
-    def factor(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        value = call.__get__(self, type(self))(*args, **kwargs)
-        warmup = stored_setting(self, "warmup")
-        if not warmup or type(self).__call__ is not factor:
-            return value
-        round = (*args, *kwargs.values())[0]
-        return value * min(1, (round + 1) / warmup)
-
-    return factor
+def warming_up(call: _Method) -> _Method:
+    """Decorate the ``__call__`` of an included schedule, so that it applies the warm-up."""
+    return cast(_Method, _wrapper(call, _warm_factor))
 
 
 def with_warmup(cls: _Class) -> _Class:
     """Add the keyword to the constructor of an included schedule, and to its signature."""
     signature = inspect.signature(cls.__init__)
     added = inspect.Parameter("warmup", inspect.Parameter.KEYWORD_ONLY, default=0, annotation="int")
-    cls.__init__ = _taking_warmup(cls.__init__)
+    cls.__init__ = _wrapper(cls.__init__, _construct)
     cls.__init__.__signature__ = signature.replace(parameters=[*signature.parameters.values(), added])
     return cls
 
@@ -47,21 +40,73 @@ def accept_warmup(cls: type[Any]) -> None:
     """Add the keyword to the constructor of a user's schedule, unless it takes it already."""
     taken = inspect.signature(cls.__init__, follow_wrapped=False).parameters.values()
     if not any(each.name == "warmup" or each.kind is each.VAR_KEYWORD for each in taken):
-        wrap_method(cls, "__init__", _taking_warmup)
+        _wrap_method(cls, "__init__", _construct)
 
 
-def wrap_method(cls: type[Any], name: str, wrap: Callable[[Any], Any]) -> None:
-    """Wrap a method of a class, which may be inherited. The hash of a notebook's class still has the user's code."""
-    wrapper = wrap(inspect.getattr_static(cls, name))
-    wrapper._fedsim_written = [vars(cls)[name]] if name in vars(cls) else []
-    setattr(cls, name, wrapper)
+def enable_warmup(schedule: object) -> None:
+    """Wrap the ``__call__`` of a user's schedule that has a warm-up, unless it is wrapped already."""
+    if getattr(schedule, "_fedsim_warmup", 0) and not _is_wrapper(type(schedule).__call__):
+        _wrap_method(type(schedule), "__call__", _warm_factor)
 
 
-def _taking_warmup(constructor: Callable[..., None]) -> Any:
-    @functools.wraps(constructor)
-    def construct(self: Any, /, *args: Any, warmup: int = 0, **kwargs: Any) -> None:
-        constructor(self, *args, **kwargs)
-        if check_int("warmup", warmup) or is_fedsim(type(self).__module__):
-            store_setting(self, "warmup", int(warmup))
+def create_with_warmup(create: Callable[..., Any], args: tuple[Any, ...], warmup: int) -> Any:
+    """Return the object ``create(*args)`` with a warm-up. Pickles of users' schedules name this function."""
+    schedule = create(*args)
+    vars(schedule)["_fedsim_warmup"] = warmup
+    enable_warmup(schedule)
+    return schedule
 
-    return construct
+
+def _warm_factor(wrapper: Any, schedule: Any, /, *args: Any, **kwargs: Any) -> Any:
+    value = wrapper.__wrapped__.__get__(schedule, type(schedule))(*args, **kwargs)
+    warmup = stored_setting(schedule, "warmup")
+    if not warmup or type(schedule).__call__ is not wrapper:  # a call by `super()` must not apply it again
+        return value
+    round = (*args, *kwargs.values())[0]
+    return value * min(1, (round + 1) / warmup)
+
+
+def _construct(wrapper: Any, schedule: Any, /, *args: Any, warmup: int = 0, **kwargs: Any) -> None:
+    wrapper.__wrapped__(schedule, *args, **kwargs)
+    warmup = check_int("warmup", warmup)
+    if is_fedsim(type(schedule).__module__):
+        schedule.warmup = warmup  # under no second name, so that `vars` returns arguments of the constructor
+    elif warmup:
+        store_setting(schedule, "warmup", warmup)
+        enable_warmup(schedule)
+
+
+def _wrap_method(cls: type[Any], name: str, around: Callable[..., Any]) -> None:
+    """Wrap a method where it is defined. A copy in a subclass would hide the methods of later base classes."""
+    owner = next(each for each in cls.__mro__ if name in vars(each))
+    method = vars(owner)[name]
+
+    @functools.wraps(method)
+    def inherited(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(super(cls, self), name)(*args, **kwargs)
+
+    # The hash of a notebook's class has `_fedsim_written` in place of the wrapper.
+    if issubclass(owner, Recorded):
+        wrapper = _wrapper(method, around)
+        wrapper._fedsim_written = [method]
+        setattr(owner, name, wrapper)
+    else:  # a mixin, such as `nn.Module`, also serves classes that are no schedules
+        wrapper = _wrapper(inherited, around)
+        wrapper._fedsim_written = []
+        setattr(cls, name, wrapper)
+
+
+def _wrapper(method: Any, around: Callable[..., Any]) -> Any:
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return around(wrapper, self, *args, **kwargs)
+
+    # `%autoreload` puts the edited code of a method into this function, so it needs the method's global variables.
+    wrapper: Any = FunctionType(call.__code__, getattr(method, "__globals__", globals()), closure=call.__closure__)
+    functools.update_wrapper(wrapper, method)
+    wrapper._fedsim_code = wrapper.__code__
+    return wrapper
+
+
+def _is_wrapper(method: Any) -> bool:
+    """Return whether a method is a result of :func:`_wrapper` that ``%autoreload`` has not overwritten."""
+    return hasattr(method, "_fedsim_code") and method._fedsim_code is method.__code__

@@ -12,9 +12,9 @@ from typing_extensions import override
 
 from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
-from fedsim.core.special_cases import MISREAD_GRAPH
+from fedsim.core.special_cases import HIDDEN_SCHEDULE, MISREAD_GRAPH
 from fedsim.devices.edges import EdgeFile
-from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip
+from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip, schedules
 from fedsim.problems.supervised import corrected_measures
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
@@ -72,6 +72,9 @@ class OldRun:
             entries[MISREAD_GRAPH] = True
         if self.is_before(0, 10):
             entries |= dict.fromkeys(corrected_measures(sim.problem), True)
+        was_saved_by_0_9 = str(self._run.manifest.get("fedsim")).startswith("0.9.")
+        if HIDDEN_SCHEDULE in self._run.manifest or (was_saved_by_0_9 and schedules.had_hidden_schedule(sim)):
+            entries[HIDDEN_SCHEDULE] = True
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
         known = corrections_since(run)
         for each in known:

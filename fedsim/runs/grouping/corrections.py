@@ -21,6 +21,7 @@ from fedsim.core.special_cases import (
     BROADCAST,
     CHANGED_PENALTY,
     GPU_ROUNDING,
+    HIDDEN_SCHEDULE,
     IGNORED_CLASS,
     LARGER_ROUND,
     LOWERED_STEPS,
@@ -528,6 +529,11 @@ CORRECTIONS = (
     CorrectedResult("0.10.0", lambda run: IGNORED_CLASS in run.manifest, "metrics counted the loss's ignore_index"),
     CorrectedResult("0.10.0", lambda run: UNPADDED in run.manifest, "evaluations padded what training did not"),
     CorrectedResult("0.10.0", _had_swapped_metric, "functions of sklearn.metrics got the outputs as y_true"),
+    CorrectedResult(
+        "0.10.0",
+        lambda run: HIDDEN_SCHEDULE in run.manifest,
+        "a schedule with several base classes skipped the __call__ of a later one",
+    ),
 )  # fmt: skip
 
 

@@ -23,6 +23,8 @@ from fedsim.core.budget import KeptTensor
 from fedsim.core.errors import FedsimError
 from fedsim.core.introspection import attributes_of, slots_of
 from fedsim.legacy.names import stored_name
+from fedsim.optimizers import Schedule
+from fedsim.optimizers.warmup import enable_warmup
 
 MAPPINGS = {each.__name__: each for each in (dict, OrderedDict, Counter, defaultdict)}
 """Mappings that a checkpoint may contain, by class name."""
@@ -296,4 +298,6 @@ class Restorer:
                 object.__setattr__(value, name, self.restore(attribute))
             else:
                 value.__dict__[name] = self.restore(attribute)
+        if issubclass(cls, Schedule):
+            enable_warmup(value)
         return value
