@@ -18,8 +18,8 @@ AREAS = {
     },
     "provenance": {
         "fedsim/core": "snapshot",
-        "fedsim/runs/provenance": "changes identity named_files places record stored_files",
-        "fedsim/runs/provenance/code": "hashes imported_files",
+        "fedsim/runs/provenance": "changes identity ingredients named_files places record stored_files",
+        "fedsim/runs/provenance/code": "digest hashes imported_files module_values strategy_files",
         "fedsim/studies": "run_cache",
         "fedsim/sweeps": "inputs outdated",
     },

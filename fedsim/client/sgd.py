@@ -35,8 +35,8 @@ from fedsim.core.randomness import Draw
 from fedsim.core.shortcuts import ending_override
 from fedsim.core.vectors import Layout, clipping_factors
 from fedsim.optimizers import Optimizer, Schedule
-from fedsim.optimizers.warmup import enable_warmup
 from fedsim.optimizers.base import Memory
+from fedsim.optimizers.warmup import enable_warmup
 
 MAX_STEPS = 10**9
 """Largest number of steps in a task, and of examples in a mini-batch."""

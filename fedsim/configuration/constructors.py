@@ -29,7 +29,6 @@ from fedsim.core.introspection import is_fedsim, signature
 from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.code.given_code import given_object
-from fedsim.runs.provenance.code.module_values import imported_numbers
 from fedsim.runs.provenance.code.stale_modules import renew_if_stale
 from fedsim.runs.trust import check_import
 
@@ -172,7 +171,7 @@ def locate(dotted: str, key: str) -> Any:
     """
     check_import(dotted, key)
     if (given := given_object(dotted)) is not None:
-        imported_numbers()
+        _note_numbers()
         return given
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
@@ -207,8 +206,15 @@ def locate(dotted: str, key: str) -> Any:
         names = [each for each in dir(module) if not each.startswith("_")]
         raise CodeError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")
     if not is_fedsim(module_name):
-        imported_numbers()  # before a constructor can change them
+        _note_numbers()
     return getattr(module, name)
+
+
+def _note_numbers() -> None:
+    """Keep the numbers of the user's modules, before a constructor can change them."""
+    from fedsim.runs.provenance.code.module_values import imported_numbers  # needs torch, unlike help texts
+
+    imported_numbers()
 
 
 def _raised(error: Exception) -> str:

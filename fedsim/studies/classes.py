@@ -20,7 +20,8 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.names import stored_name
-from fedsim.runs.provenance.code.given_code import given_definitions, giving, has_file
+from fedsim.runs.provenance.code.digest import has_file
+from fedsim.runs.provenance.code.given_code import given_definitions, giving
 from fedsim.runs.provenance.code.stale_modules import warn_if_replaced, warn_of_stale_modules
 
 

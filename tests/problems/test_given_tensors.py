@@ -16,9 +16,10 @@ import fedsim
 from fedsim import Classification, ConfigError, Dataset, Regression
 from fedsim.configuration.choices import extra_choices
 from fedsim.data.partitions import Dirichlet, Iid, Natural
+from fedsim.legacy.old_runs.digest import earlier_hashes
 from fedsim.pool.ray import RayPool
 from fedsim.runs.grouping.corrections import correction_warnings
-from fedsim.runs.provenance.code.given_code import _Digest
+from fedsim.runs.provenance.code.digest import Digest
 
 X = torch.randn(60, 6, generator=torch.Generator().manual_seed(0))
 YES, CLASSES, NUMBERS = X[:, 0] > 0, X[:, :4].argmax(1), X.sum(1)
@@ -293,6 +294,6 @@ def test_a_run_of_0_9_that_goes_on_corrected_is_marked(settings, mark, tmp_path)
 
 def test_a_study_hashes_its_data_set_as_0_9_did():
     data = columns()
-    expected = _Digest(data).definition()
+    expected = earlier_hashes(data, Digest(data))
     del vars(data)["as_given"]
-    assert _Digest(data).definition() == expected
+    assert earlier_hashes(data, Digest(data)) == expected

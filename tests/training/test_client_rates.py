@@ -19,7 +19,7 @@ from fedsim import ConfigError, LocalSGD
 from fedsim.configuration.constructors import build
 from fedsim.core.errors import ListForNumberError
 from fedsim.optimizers import CosineDecay, ExponentialDecay, LinearDecay, RefinedDecay, RexDecay, Schedule, StepDecay
-from fedsim.runs.provenance.code.given_code import _Digest
+from fedsim.runs.provenance.code.digest import Digest
 from fedsim.runs.provenance.identity import config_sha256
 from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.fedavg import FedAvg
@@ -170,7 +170,7 @@ def test_the_version_of_a_notebooks_schedule_follows_its_code_and_not_the_use_of
             return self.scale / (round + 1)
 
     def version():
-        return _Digest(Falling).definition()
+        return Digest(Falling).sha256
 
     before = version()
     Falling(warmup=2)

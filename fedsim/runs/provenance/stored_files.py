@@ -23,6 +23,9 @@ PATHS = "own_paths"
 VALUES = "own_values"
 """Key of a command's identity with the numbers in each of the user's modules after its import. Since 0.10.0."""
 
+EARLIER = "earlier_hashes"
+"""Key of an identity with the hashes that releases up to 0.9.0 give each definition of a script."""
+
 STRATEGIES = "strategies"
 """Key of an identity, since 0.10.0. ``defining`` and ``imported`` have hashes of files in ``strategies/``, by name.
 ``sha256`` covers that whole folder, and ``others_sha256`` all other code. ``code_sha256`` is the hash of these two."""
@@ -33,9 +36,13 @@ class CodeVersion(NamedTuple):
 
     sha256: str
     statements: str
+    earlier: tuple[str, ...] = ()
+    """See ``EARLIER``. They miss some edits, so they are only compared with the runs of those releases."""
 
     def matches(self, other: CodeVersion) -> bool:
         """Return whether two versions compute the same."""
+        if self.statements in other.earlier or other.statements in self.earlier:
+            return True
         return self.sha256 == other.sha256 or self.statements == other.statements
 
 
@@ -44,7 +51,11 @@ def code_versions(identity: Mapping[str, Any], with_imported: bool = True) -> di
     own, statements = entry_of(identity, "own_code"), entry_of(identity, STATEMENTS)
     if with_imported:
         own = {**entry_of(identity, IMPORTED), **own}
-    return {str(name): CodeVersion(str(each), str(statements.get(name, each))) for name, each in own.items()}
+    earlier = {name: tuple(str(each).split()) for name, each in entry_of(identity, EARLIER).items()}
+    return {
+        str(name): CodeVersion(str(each), str(statements.get(name, each)), earlier.get(name, ()))
+        for name, each in own.items()
+    }
 
 
 def strategy_hashes(identity: Mapping[str, Any], role: str) -> Mapping[str, str]:

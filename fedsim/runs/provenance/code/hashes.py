@@ -21,6 +21,7 @@ from fedsim.runs.provenance.code.module_values import imported_numbers
 from fedsim.runs.provenance.code.strategy_files import all_strategies, used_strategies
 from fedsim.runs.provenance.named_files import file_sha256, values_sha256
 from fedsim.runs.provenance.stored_files import (
+    EARLIER,
     IMPORTED,
     PATHS,
     STATEMENTS,
@@ -60,6 +61,7 @@ def code_entries(config: Mapping[str, Any], objects: Sequence[Any]) -> dict[str,
         "own_code": {name: each.sha256 for name, each in own.items()},
         **({STATEMENTS: statements, PATHS: _paths_of(files)} if own else {}),
         **({VALUES: _numbers_of(files)} if files and is_command(config) else {}),
+        **({EARLIER: {name: " ".join(own[name].earlier) for name in given}} if given else {}),
     }
 
 

@@ -1,0 +1,225 @@
+"""Hashes a class or function of a script or notebook, with the definitions and global values that it uses.
+
+The hash is the same in another process. That of a pickle would not be, because it has the names of cells.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import dis
+import hashlib
+import random
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, MappingView
+from enum import Enum
+from itertools import pairwise
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+
+from fedsim.core.introspection import attributes_of, global_names, is_fedsim, is_output, is_user_code, is_users
+from fedsim.legacy.names import stored_name
+
+__all__: list[str] = []
+
+PLAIN = (bool, int, float, complex, str, bytes, type(None), type(...))
+
+_BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
+"""Attributes that do not change what is computed, or that Python adds when a class is used."""
+
+_GLOBAL_GENERATOR = vars(random)["random"].__self__
+"""What ``from random import choice`` refers to. Each process seeds it anew."""
+
+
+def has_file(value: Any) -> bool:
+    """Return whether another process can import a class or function."""
+    module = sys.modules.get(value.__module__)
+    return value.__module__ != "__main__" and getattr(module, value.__qualname__, None) is value
+
+
+class Digest:
+    """The hash of a value. A module counts only by its name, because its files have their own hashes.
+
+    Attributes:
+        sha256: the result.
+        modules: the names of the modules that the value may use.
+        classes: the classes of the script that it uses.
+    """
+
+    def __init__(self, value: Any) -> None:
+        self.modules: set[str] = set()
+        self.classes: list[type] = []
+        self._total = hashlib.sha256(b"0.10.0")  # so that it equals no hash of an earlier release
+        self._seen: dict[int, tuple[int, Any]] = {}  # keeps the objects alive, so that their ids stay unique
+        self._arrays: dict[int, tuple[Any, ...]] = {}
+        self._add(value)
+        self.sha256 = self._total.hexdigest()
+
+    def array_content(self, value: Any) -> tuple[Any, ...]:
+        """Return the content of a tensor, an array or a table, which is read only once; else nothing."""
+        return self._arrays.get(id(value)) or _array_content(value)
+
+    def _add(self, value: Any) -> None:
+        kind = type(value)
+        if kind in PLAIN or (kind is tuple and all(type(each) in PLAIN for each in value)):
+            self._total.update(f"{value!r};".encode())
+            return
+        # Whether equal tuples are the same object differs between processes.
+        if kind is not tuple and kind is not frozenset:
+            if id(value) in self._seen:
+                self._total.update(f"object {self._seen[id(value)][0]};".encode())
+                return
+            self._seen[id(value)] = len(self._seen), value
+        parts = value if kind is tuple else self._parts(value)
+        self._total.update(f"{kind.__name__} of {len(parts)};".encode())
+        for each in parts:
+            self._add(each)
+
+    def _parts(self, value: Any) -> tuple[Any, ...]:
+        """Return the values on which the behaviour of an object depends."""
+        if content := _array_content(value):
+            self._arrays[id(value)] = content
+            return *content, repr(_array_traits(value))
+        if isinstance(value, ModuleType):
+            self.modules.add(value.__name__)
+            return (value.__name__,)
+        if isinstance(value, (type, FunctionType)) and has_file(value):
+            self.modules.add(value.__module__)
+            return (stored_name(value),)  # which stays if a release moves it
+        if isinstance(value, type):
+            if is_of_script(value):
+                self.classes.append(value)
+            elif not is_users(value):
+                return str(value.__module__), value.__qualname__
+            return value.__name__, type(value), value.__bases__, *written_members(value)
+        if isinstance(value, FunctionType):
+            return _function_parts(value)
+        if isinstance(value, CodeType):
+            self.modules.update(_imported_in(value))
+            return value.co_argcount, value.co_varnames, value.co_exceptiontable, *_instructions(value)
+        if isinstance(value, (staticmethod, classmethod, MethodType)):
+            return value.__func__, getattr(value, "__self__", None)
+        if isinstance(value, property):
+            return value.fget, value.fset
+        return _content(value)
+
+
+def is_of_script(cls: type) -> bool:
+    """Return whether a script, a notebook or a function has defined a class."""
+    return cls.__module__ == "__main__" or "<locals>" in cls.__qualname__
+
+
+def written_members(cls: type) -> Iterator[tuple[str, Any]]:
+    """Yield the attributes of a class in the order of their names, without the wrappers of a schedule's warm-up."""
+    for name in sorted(vars(cls).keys() - _BOOKKEEPING):
+        members = [vars(cls)[name]]
+        # `%autoreload` puts the user's edited code into a wrapper.
+        if isinstance(members[0], FunctionType) and vars(members[0]).get("_fedsim_code") == members[0].__code__:
+            members = getattr(members[0], "_fedsim_written", members)
+        yield from ((name, each) for each in members)
+
+
+def closure_of(function: FunctionType) -> Iterator[Any]:
+    """Yield the values of the enclosing variables that a function uses."""
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # it is empty
+            yield cell.cell_contents
+
+
+def _function_parts(function: FunctionType) -> tuple[Any, ...]:
+    variables = function.__globals__
+    if (file := variables.get("__file__")) and not is_user_code(file):
+        # A library's decorator. Its other variables are caches and locks.
+        return function.__qualname__, *(each for each in closure_of(function) if callable(each) or type(each) in PLAIN)
+    used = [(name, variables[name]) for name in sorted(global_names(function.__code__) & variables.keys())]
+    defaults = function.__defaults__, function.__kwdefaults__
+    return function.__code__, *defaults, _by_name(vars(function)), *closure_of(function), *used
+
+
+def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
+    """Yield the instructions with the constants that they load. None of them loads the docstring of a function."""
+    instructions = list(dis.get_instructions(code))
+    for each, following in pairwise([*instructions, instructions[-1]]):
+        if any(one.opname == "STORE_NAME" and one.argval in _BOOKKEEPING for one in (each, following)):
+            continue  # the docstring of a class within a function
+        if each.opcode in dis.hasconst and each.arg is not None:
+            yield each.opname, code.co_consts[each.arg]
+        elif each.opcode in dis.hasname:
+            yield each.opname, each.argrepr
+        else:
+            yield each.opname, each.arg
+
+
+def _imported_in(code: CodeType) -> Iterator[str]:
+    """Yield what the import statements of a function name. A notebook's function has no source to read them from."""
+    module = ""
+    for each in dis.get_instructions(code):
+        if each.opname == "IMPORT_NAME" and each.argval:
+            yield (module := each.argval)
+        elif each.opname == "IMPORT_FROM" and module:
+            yield f"{module}.{each.argval}"
+
+
+def _array_content(value: Any) -> tuple[Any, ...]:
+    import torch  # takes seconds, and help texts need this module
+
+    if isinstance(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value):
+        memory = value.detach().cpu().to_dense().reshape(-1).contiguous().view(torch.uint8).numpy()
+        return str(value.dtype), tuple(value.shape), hashlib.sha256(memory.data).hexdigest()
+    if isinstance(value, (np.ndarray, np.generic)):
+        content = value.tolist() if value.dtype.hasobject else hashlib.sha256(value.tobytes()).hexdigest()
+        return str(value.dtype), value.shape, content
+    if str(type(value).__module__).startswith("pandas") and hasattr(value, "to_csv"):  # its attributes have caches
+        return (value.to_csv(),)
+    return ()
+
+
+def _array_traits(value: Any) -> Any:
+    """Return what :func:`_array_content` lacks: the types of a table's columns, and whether a tensor is frozen."""
+    if hasattr(value, "to_csv"):
+        return sys.modules["pandas"].DataFrame(value).dtypes.tolist()
+    return getattr(value, "requires_grad", None)
+
+
+def _content(value: Any) -> tuple[Any, ...]:
+    """Return the content of an object that is neither code nor an array."""
+    kind = type(value)
+    if kind in (list, memoryview) or isinstance(value, MappingView):
+        return (tuple(value),)  # type: ignore[arg-type]
+    if isinstance(value, (Mapping, set, frozenset)):
+        items = value.items() if isinstance(value, Mapping) else sorted(value, key=repr)
+        factory = value.default_factory if isinstance(value, defaultdict) else None
+        if kind is not dict and is_users(kind):
+            return kind, _by_name(attributes_of(value)), factory, *items
+        return factory, *items
+    if isinstance(value, Enum):  # its pickle has only its name
+        return kind, value.name, value.value
+    if value is _GLOBAL_GENERATOR or is_output(value):
+        return ()
+    if is_fedsim(str(kind.__module__)):  # without defaults, so that a field of a later release repeats no run
+        return kind, _by_name(
+            {key: each for key, each in attributes_of(value).items() if each is not getattr(kind, key, ...)}
+        )
+    return _reduced(value)
+
+
+def _reduced(value: Any) -> tuple[Any, ...]:
+    """Return what a pickle has of an object, and thus what the process of a run gets."""
+    kind = type(value)
+    try:
+        reduced = copyreg.dispatch_table[kind](value) if kind in copyreg.dispatch_table else value.__reduce_ex__(4)
+    except Exception:  # it may raise anything; an object that cannot be sent is rejected later
+        reduced = ""
+    if isinstance(reduced, str):  # a global name, as of `torch.float16` or of a cached function
+        return kind, getattr(value, "__module__", None), reduced, _by_name(attributes_of(value))
+    create, arguments, state, items, pairs, *_ = *reduced, None, None, None
+    if type(state) is dict:
+        state = _by_name(state)
+    return kind, create, arguments, state, tuple(items or ()), tuple(pairs or ())
+
+
+def _by_name(attributes: Mapping[Any, Any]) -> tuple[Any, ...]:
+    return tuple((name, attributes[name]) for name in sorted(attributes.keys() - _BOOKKEEPING, key=str))

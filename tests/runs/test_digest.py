@@ -1,0 +1,130 @@
+"""The hash of a script's definition follows what it computes, and nothing else."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from fedsim.runs.provenance.code.digest import Digest
+from fedsim.runs.provenance.code.given_code import given_definitions, giving
+from fedsim.runs.provenance.stored_files import CodeVersion
+
+IMPORTS = """
+import argparse, collections, dataclasses, datetime, decimal, enum, fractions, functools, logging, math, cmath, operator
+import pathlib, random, re, sys, typing, numpy as np, pandas as pd, torch, fedsim
+"""
+
+# Each has `?` for a digit.
+VALUES = [
+    "V = range(?)",
+    "V = slice(None, ?)",
+    "V = [torch.float16, torch.bfloat16, torch.float32][?]",
+    "V = [np.sin, np.cos, np.tanh][?]",
+    "V = [None, math.sqrt, cmath.sqrt][?]",
+    "V = re.compile('layer?')",
+    "V = bytearray(?)",
+    "V = collections.deque([0, ?])",
+    "V = collections.defaultdict(lambda: ?)",
+    "V = {'a': ?}.get",
+    "V = {'a': ?}.values()",
+    "V = {'a', 'b', 'c', '?'}",
+    "V = random.Random(?)",
+    "V = np.random.default_rng(?)",
+    "V = torch.Generator().manual_seed(?)",
+    "V = torch.zeros(2, requires_grad=? > 1)",
+    "V = torch.nn.Sequential(torch.nn.Dropout(0.?))",
+    "V = np.array([range(?), None], dtype=object)",
+    "V = pd.Series([1], dtype='i?')",
+    "V = pathlib.Path('a?'); hash(V)",
+    "V = fractions.Fraction(1, ?), decimal.Decimal(1), datetime.timedelta(1)",
+    "V = operator.itemgetter(?)",
+    "V = functools.partial(max, ?)",
+    "V = functools.lru_cache(lambda: ?)",
+    "V = argparse.Namespace(clients=range(?))",
+    "V = fedsim.LocalSGD(steps=?)",
+    "class Kind(enum.Enum): A = [?]\nV = Kind.A",
+    "class Pair(typing.NamedTuple):\n  a: int\n  def more(self): return ?\nV = Pair(0)",
+    "class Rates(dict):\n  def __missing__(self, key): return ?\nV = Rates()",
+    "class Items(list): pass\nV = Items(); V.scale = ?",
+    "@dataclasses.dataclass\nclass V:\n  a: list = dataclasses.field(default_factory=lambda: [?])",
+    "def V(): pass\nV.scale = ?",
+    "@torch.set_grad_enabled(? > 1)\ndef V(): pass",
+    "@torch.no_grad()\ndef V(x): return x[:?]",
+    "def V(x):\n  x.mul_(?)\n  return x",
+    "def V(): return 'text?'",
+    "def V(x): return ['text?' for _ in x]",
+    "def V(x): return x.name?",
+    "def V(x, *, scale=?): pass",
+    "def V():\n  class Inner: scale = ?\n  return Inner",
+]
+
+
+def defined(source):
+    names = {"__name__": "__main__"}
+    exec(f"{IMPORTS}\n{source}\ndef used(): return V", names)
+    return names["used"]
+
+
+def hashed(source):
+    return Digest(defined(source)).sha256
+
+
+@pytest.mark.parametrize("source", VALUES)
+def test_an_edit_of_a_value_changes_the_hash(source):
+    first, again, edited = (hashed(source.replace("?", digit)) for digit in "112")
+    assert first == again != edited
+
+
+def test_a_slice_among_the_constants_counts():
+    """Python 3.14 compiles ``x[:3]`` in this way."""
+
+    def with_constant(constant):
+        function = defined("def V(x): return x[0.5]")()
+        constants = tuple(constant if each == 0.5 else each for each in function.__code__.co_consts)
+        function.__code__ = function.__code__.replace(co_consts=constants)
+        assert function(range(9)) == range(9)[constant]
+        return Digest(function.__code__).sha256
+
+    assert with_constant(slice(3)) != with_constant(slice(8))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def V(x):\n  ?\n  x.add_(1)",
+        "class V:\n  ?\n  rate = 1",
+        "class V:\n @functools.cached_property\n def rate(self):\n  ?\n  return None",
+        "@functools.cache\ndef V():\n  ?\n  return 'Apply.'",
+        "def V():\n class Inner:\n  ?\n  rate = 1\n return Inner",
+    ],
+)
+def test_docstrings_do_not_count(source):
+    assert len({hashed(source.replace("?", text)) for text in ("", "'Aply.'", "'Apply.'", "# why")}) == 1
+
+
+def test_loggers_streams_and_the_global_generator_do_not_count():
+    source = "V = logging.getLogger('?'), sys.__stderr__, random.choice, random.random; random.random()"
+    assert hashed(source.replace("?", "a")) == hashed(source.replace("?", "b"))
+
+
+@pytest.mark.slow
+def test_another_process_has_the_same_hashes():
+    script = f"exec(open({__file__!r}).read()); print(*(hashed(each.replace('?', '1')) for each in VALUES))"
+    output = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": "7"})
+    for source, theirs in zip(VALUES, output.decode().split(), strict=True):
+        assert hashed(source.replace("?", "1")) == theirs, source
+
+
+def test_only_the_runs_of_earlier_releases_are_compared_by_the_earlier_hashes():
+    def version(source):
+        with giving({"used": defined(source)}):
+            return given_definitions(["__main__.used"])["__main__.used"].version
+
+    first, other_range, other_number = map(version, ("V = range(1), 1", "V = range(3), 1", "V = range(1), 3"))
+    assert not first.matches(other_range)
+    with_files, without_files = first.earlier
+    for stored in (CodeVersion(with_files, with_files), CodeVersion("other comments", without_files)):
+        assert [stored.matches(each) for each in (first, other_range, other_number)] == [True, True, False]
