@@ -193,6 +193,20 @@ def sync(path: Path) -> None:
         os.close(descriptor)
 
 
+def is_locked(path: Path) -> bool | None:
+    """Return whether :func:`lock_file` holds an existing file, which may be read-only; None without locks."""
+    with open_plain(path) as file:
+        try:
+            if fcntl is None:
+                return None
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return None
+    return False
+
+
 def lock_file(path: Path) -> IO[str] | None:
     """Open an existing file and lock it until it is closed; return None if another process has locked it.
 

@@ -25,6 +25,9 @@ MARKER = ".fedsim-run"
 IDENTITY_FILE = "checkpoint/identity.json"
 """File with the versions and hashes that identify an unfinished run. Complete runs have them in the manifest."""
 
+FAILURE_FILE = "checkpoint/failed"
+"""The error of a run that has failed, and has not been started again."""
+
 DEPLOYMENT_FILE = "checkpoint/deployment.json"
 """How a deployment was started. Only deployments with this file can be resumed."""
 
@@ -127,14 +130,23 @@ def load_all(
     Raises:
         ConfigError: if a directory does not exist, or all runs have a newer format.
     """
-    paths: dict[Path, Path] = {}  # by resolved path, because directories may overlap
+    paths = []
     for directory in directories:
         if not os.path.isdir(directory):
             raise ConfigError(f"{os.fspath(directory)}: no such directory")
         for folder, subfolders, files in os.walk(directory):
             subfolders[:] = searched(subfolders)  # os.walk() skips the folders that are removed from this list
             if has_run(path := Path(folder), files):
-                paths.setdefault(path.resolve(), path)
+                paths.append(path)
+    return load_runs(paths, warn, unfinished)
+
+
+def load_runs(directories: Iterable[Path], warn: Warn = print_warning, unfinished: bool = False) -> list[Run]:
+    """Read run directories as :func:`load_all` does, without a search. Those that have only a marker are skipped."""
+    paths: dict[Path, Path] = {}
+    for path in directories:
+        if (path / "config.yaml").exists() or (path / "manifest.json").exists():
+            paths.setdefault(path.resolve(), path)
     with_manifest = [path for path in paths.values() if (path / "manifest.json").exists()]
     without_manifest = [path for path in paths.values() if not (path / "manifest.json").exists()]
     if without_manifest and not unfinished:
@@ -175,17 +187,14 @@ def member_statuses(folder: Path) -> dict[str, str]:
 
 
 def run_statuses(runs: Sequence[Run]) -> list[str]:
-    """Return ``complete``, ``failed``, a :func:`pause_status` or ``unfinished`` for each run.
-
-    Only the index of a sweep records a failure.
-    """
+    """Return ``complete``, ``failed``, a :func:`pause_status` or ``unfinished`` for each run."""
     folders = {run.path.parent for run in runs if run.path and not run.finished}
     failed = {each / name for each in folders for name, status in member_statuses(each).items() if status == "failed"}
 
     def status(run: Run) -> str:
         if run.finished:
             return "complete"
-        if run.path in failed:
+        if run.path in failed or (run.path and (run.path / FAILURE_FILE).exists()):
             return "failed"
         return pause_status(run.path) or "unfinished"
 

@@ -332,10 +332,10 @@ class Run:
         recorded = guarantee_of(self.config, self.summary)
         return recorded and with_unrecorded_gaps(recorded, self)
 
-    def describe(self) -> str:
-        """Return one line with the reason why the run ended, its time, updates and bytes, and one metric."""
+    def describe(self, status: str = "unfinished") -> str:
+        """Return one line with why the run ended, or else ``status``, its time, updates and bytes, and one metric."""
         summary, manifest = self.summary, self.manifest
-        ending = _ending(summary) if self.finished else f"{pause_status(self.path) or 'unfinished'} at"
+        ending = _ending(summary) if self.finished else f"{pause_status(self.path) or status} at"
         parts = [
             f"{ending} {format_seconds(summary['time'])} of {self.clock} time",
             f"{summary['updates']} updates",

@@ -89,19 +89,21 @@ def report_failure(path: Path, failure: Failure, overrides: Sequence[str], pool:
         print_warning(f"{path.name}: {failure.message}")
         print_repetition(path.name, overrides, pool)
     runs[path] = failure.message
-    if failure.whole:
-        with contextlib.suppress(FedsimError, OSError, ValueError):  # the disk may have caused the error
-            _keep_traceback(path, failure.whole)
+    with contextlib.suppress(FedsimError, OSError, ValueError):  # the disk may have caused the error
+        _keep_failure(path, failure)
 
 
-def _keep_traceback(path: Path, text: str) -> None:
-    """Add a traceback to the log of a run that has failed on another node, or before it had opened its log."""
-    log = path / "run.log"
+def _keep_failure(path: Path, failure: Failure) -> None:
+    """Mark a run as failed. Its log lacks the traceback if it has failed on another node, or before its start."""
+    log, text = path / "run.log", failure.whole
     if not (path / "config.yaml").exists():  # without this file, the next start replaces the directory
         directory = RunDirectory.create(path, overwrite=True)
-    elif is_complete(path) or text.strip().splitlines()[-1] in read_text(log):
+    elif is_complete(path):
         return
     else:
         directory = RunDirectory.reopen(path)
-    with contextlib.closing(directory), log.open("a", encoding="utf-8", errors="replace") as file:
-        file.write(text)
+    with contextlib.closing(directory):
+        directory.mark_failed(failure.message)
+        if text and not (log.exists() and text.strip().splitlines()[-1] in read_text(log)):
+            with log.open("a", encoding="utf-8", errors="replace") as file:
+                file.write(text)

@@ -21,6 +21,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import (
     final_name,
+    is_locked,
     lock_file,
     shown,
     sync,
@@ -31,7 +32,7 @@ from fedsim.core.files import (
 from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.outputs import is_output
 from fedsim.pool.job import warn_if_temporary
-from fedsim.runs.loading import MARKER, is_complete
+from fedsim.runs.loading import FAILURE_FILE, MARKER, is_complete
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -55,7 +56,7 @@ RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.pa
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links|sites|client_metrics)\.parquet/{PART.pattern}"
-    r"|checkpoint/(identity\.json|signature|reserve|tracked|paused|pruned|checkpoint-\d{6,}|state-[0-9a-f]{32})"
+    r"|checkpoint/(identity\.json|signature|reserve|tracked|paused|pruned|failed|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?(own_models|architectures)/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
     r"|best_model\.safetensors"
@@ -176,6 +177,12 @@ class RunDirectory:
         """Release the lock."""
         self._lock.close()
 
+    def mark_failed(self, message: str) -> None:
+        """Keep the error of the run until it is started again."""
+        with contextlib.suppress(OSError):  # the disk may have caused the error
+            (self.path / FAILURE_FILE).parent.mkdir(exist_ok=True)
+            write(self.path / FAILURE_FILE, [message.encode(errors="replace")])
+
     def write_json(self, name: str, value: Any) -> None:
         """Write a JSON file atomically."""
         write(self.path / name, [json.dumps(value, indent=2, allow_nan=False).encode(), b"\n"])
@@ -223,7 +230,7 @@ class RunDirectory:
         return tables
 
     def truncate(self, part_counts: Mapping[str, int], row_counts: Mapping[str, int]) -> None:
-        """Delete the files that were written after a checkpoint: parts of the ``APPENDED_TABLES``, and drafts.
+        """Delete the files that were written after a checkpoint: parts of the ``APPENDED_TABLES``, drafts, an error.
 
         Args:
             part_counts: number of parts of each table at the checkpoint.
@@ -233,7 +240,7 @@ class RunDirectory:
             part = PART.fullmatch(file.name)
             table = file.parent.name.removesuffix(".parquet")
             is_later = part and table in APPENDED_TABLES and int(part[1]) >= part_counts.get(table, 0)
-            if is_later or file.name.endswith(".draft"):
+            if is_later or file.name.endswith(".draft") or file == self.path / FAILURE_FILE:
                 file.unlink()
         self.part_counts, self._row_counts = dict(part_counts), dict(row_counts)
 
@@ -346,10 +353,7 @@ def _remove_empty_folders(path: Path) -> None:
 
 def in_use(path: Path) -> bool:
     """Return whether another process writes to a run directory."""
-    lock = lock_file(path / MARKER)
-    if lock is not None:
-        lock.close()
-    return lock is None
+    return bool(is_locked(path / MARKER))
 
 
 def _lock_marker(path: Path) -> IO[str]:
@@ -358,10 +362,8 @@ def _lock_marker(path: Path) -> IO[str]:
     Raises:
         InUseError: if another process writes to the directory.
     """
-    lock = lock_file(path / MARKER)
-    if lock is None:
-        time.sleep(0.1)  # another process may have locked the file for a moment, in in_use()
-        lock = lock_file(path / MARKER)
-    if lock is None:
-        raise InUseError(f"{path}: is being written by another run")
+    while (lock := lock_file(path / MARKER)) is None:
+        time.sleep(0.1)
+        if in_use(path):  # otherwise only readers have held the lock, such as `fedsim list`
+            raise InUseError(f"{path}: is being written by another run")
     return lock
