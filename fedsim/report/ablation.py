@@ -111,8 +111,10 @@ def brief_ablation(found: Sequence[Ablation]) -> Wordings:
     if affected:
         where = " in at least one scenario" if len(firsts) > 1 else ""
         short = f"{setting} has a significant effect for {_names(list(dict.fromkeys(affected)))}{where}."
-    elif any(each.ranking.is_tested for each in own):
+    elif all(each.ranking.is_tested for each in own):
         short = f"With these seeds, the effect of {setting} is not significant."
+    elif any(each.ranking.is_tested for each in own):
+        short = f"Where it could be tested, the effect of {setting} is not significant."
     else:
         short = f"The effect of {setting} could not be tested."
     return [" ".join(ablation_verdict(own)), short] if affected else [short]

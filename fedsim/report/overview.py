@@ -121,7 +121,9 @@ def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
         return "reference" if is_reference(runs[0]) else "" if all(run.finished for run in runs) else "unfinished"
     if not ranking.is_tested or label not in ranking.first:
         return ""
-    return "best" if label in ranking.best else UNDECIDED_PLACE
+    if label in ranking.best:
+        return "best"
+    return "not tested" if label in ranking.untested else UNDECIDED_PLACE
 
 
 def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: bool) -> str:
@@ -138,7 +140,7 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
     if target.metric != "round":
         runs = [run for runs in comparison.groups.values() for run in runs]
         parts.append(f"Late: mean {metric_title(target.metric, runs)} {LAST_FIFTH}")
-    if ranking.is_tested and ranking.first != ranking.best:
+    if set(ranking.first) - {*ranking.best, *ranking.untested}:
         parts.append(NOT_SIGNIFICANT)
     if has_tests:
         parts.append("The p-values are Holm-corrected for all pairs; the intervals are not")

@@ -94,14 +94,15 @@ class _Sentences:
             return f"{lead} in {self.criterion} ({self._mean()}), but no difference could be tested"
         rest, where = [each for each in self.undecided if each not in ranking.best], f"in {self.criterion}"
         where += f" ({self._mean()}, {self._seeds()})"
+        rivals = {
+            "is not significant": [each for each in rest if each not in ranking.untested],
+            "could not be tested": [each for each in rest if each in ranking.untested],
+        }
+        doubt = ", and that ".join(f"over {names(labels)} {words}" for words, labels in rivals.items() if labels)
         if len(ranking.best) > 1:
-            doubt = f"; their lead over {names(rest)} is not significant" if rest else ""
-            return f"{names(ranking.best)} have the same mean {where}{doubt}"
-        return (
-            f"{best} is ahead {where}; its lead over {names(rest)} is not significant"
-            if rest
-            else f"{best} is first {where}"
-        )
+            tie = f"{names(ranking.best)} have the same mean {where}"
+            return f"{tie}; their lead {doubt}" if rest else tie
+        return f"{best} is ahead {where}; its lead {doubt}" if rest else f"{best} is first {where}"
 
     def margin(self) -> list[str]:
         """Return the lead of the best group over the best one that is not tied with it, or else over the second."""
@@ -132,7 +133,7 @@ class _Sentences:
         value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, estimate, self.in_points))
         claim, rest = self._gap(_QUALIFIERS[estimate.bound] + value)
         doubt = uncorrected = interval = ""
-        if other in self.undecided and ranking.is_tested:
+        if other in self.undecided and other not in ranking.untested:
             doubt = ", which is not significant"
             if not estimate.bound and estimate.low > ranking.relative:
                 doubt += " after the correction for all pairs"

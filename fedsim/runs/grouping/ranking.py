@@ -112,7 +112,12 @@ class Ranking:
     @cached_property
     def is_tested(self) -> bool:
         """Whether the best method could be tested against any other. With one seed, ``first`` has all methods."""
-        return any(not math.isnan(self._compare(self.order[0], label).effect) for label in self.order[1:])
+        return len(self.untested) < len(self.order) - 1
+
+    @cached_property
+    def untested(self) -> list[str]:
+        """The methods that could not be tested against the best one."""
+        return [label for label in self.order[1:] if math.isnan(self._compare(self.order[0], label).effect)]
 
     @cached_property
     def best(self) -> list[str]:
@@ -129,12 +134,12 @@ class Ranking:
         """The runners-up that the best method does not beat, as far as marking them agrees with the order.
 
         A noisy method may be undecided although a steady one with a better mean is beaten. It is in ``first``, but not
-        here. Neither is a method that never reaches the target, or that has a single seed.
+        here. Neither is a method that never reaches the target, or that could not be tested.
         """
         sign, tied = -1 if self.larger_is_better else 1, []
         others = [label for label in self.order if label not in self.best and self.reached(label)]
         for label in others:
-            if label not in self.first or min(len(self.samples[each]) for each in (label, self.order[0])) < 2:
+            if label not in self.first or label in self.untested:
                 break
             tied.append(label)
         # With misses or unequal seeds, the printed means may have another order than `order`.
