@@ -18,7 +18,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.flower.launch.app_files import named_files
 from fedsim.runs import Run, load, preset_values
-from fedsim.runs.grouping.group_list import listed_groups
+from fedsim.runs.grouping.stored_study import StoredStudy
 from fedsim.runs.parts import sections
 from fedsim.runs.trust import has_signed_settings, is_trusted
 
@@ -51,7 +51,8 @@ def trusted_run(path: Path, method: str | None, trust: bool) -> Run:
 
 
 def _run_folder(path: Path, method: str | None) -> Path:
-    groups = {label: runs for label, runs in (listed_groups(path) or {}).items() if runs}
+    study = StoredStudy(path)
+    groups = {label: runs for label, runs in study.groups.items() if runs and study.finished}
     if not groups:
         if not (path / "config.yaml").is_file():
             raise ConfigError(f"{path}: must be key=value, or the folder of one run or of a complete study")

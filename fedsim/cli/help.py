@@ -28,10 +28,9 @@ from fedsim.configuration.choices import (
 from fedsim.configuration.included_studies import description, included_studies
 from fedsim.configuration.yaml_files import yaml_source
 from fedsim.core.checks import check_choice, suggest
-from fedsim.core.errors import ConfigError, FedsimError, one_line
+from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.method_names import FAMILIES, MAIN_METHODS
 from fedsim.data.public import PUBLIC, download, how_to_get
-from fedsim.runs import load_all, print_warning
 
 MORE = """\
 choices and their settings
@@ -136,7 +135,9 @@ def show(group: str | None = None, format: str = "plain") -> int:
         if not (folder / group).is_dir():
             raise ConfigError(f"{group}: unknown group, {suggest(group, GROUPS)}")
         check_choice("format", format, ["plain"])
-        return _show_runs(group)
+        from fedsim.cli.listing import show_folder  # `fedsim run --help` does not need its imports
+
+        return show_folder(group)
     if check_choice("format", format, ("plain", "markdown")) == "markdown":
         if group != "strategy":
             raise ConfigError(f"format=markdown: only `fedsim list strategy` has a table, not {group or 'all groups'}")
@@ -188,25 +189,6 @@ def _studies() -> str:
         start = f"  {name:<{width}}  "
         lines += textwrap.wrap(description(path), 118, initial_indent=start, subsequent_indent=" " * len(start))
     return "\n".join(lines)
-
-
-def _show_runs(directory: str) -> int:
-    """Print a line for each run in a folder, including unfinished runs and the waiting runs of sweeps."""
-    from fedsim.runs.loading import run_statuses, without_results
-
-    runs = load_all([directory], unfinished=True)
-    sweeps = sorted(each.parent for each in Path(directory).rglob("index.parquet"))
-    unstarted = {each / name: status for each in sweeps for name, status in without_results(each).items()}
-    if not runs and not unstarted:
-        raise ConfigError(f"{directory}: is no group, and there is no run in this folder")
-    for run, status in zip(runs, run_statuses(runs), strict=True):
-        try:
-            print(run.describe() + ("; failed, see its run.log" if status == "failed" else ""))
-        except (FedsimError, LookupError, TypeError, ValueError, AttributeError):
-            print_warning(f"{run.path}: its summary is missing or cannot be read")
-    for path, status in unstarted.items():
-        print(one_line(f"{path}: {'failed before its start' if status == 'failed' else 'waiting'}"))
-    return 0
 
 
 def show_data(name: str | None = None, folder: str | None = None) -> int:

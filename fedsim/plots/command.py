@@ -44,11 +44,21 @@ from fedsim.plots.options import (
 )
 from fedsim.plots.panels import case_curves, case_looks
 from fedsim.plots.single_run import with_lowest_seed
-from fedsim.plots.style import COLUMN, FORMATS, figure_of, new_figure, prepare_for_colorbars, save, share_y, title_size
+from fedsim.plots.style import (
+    COLUMN,
+    FORMATS,
+    figure_of,
+    new_figure,
+    prepare_for_colorbars,
+    save,
+    share_y,
+    title_size,
+    titled,
+)
 from fedsim.plots.text import CHARACTERS_PER_INCH, literal, wrapped
 from fedsim.plots.theme import magnification, setting
 from fedsim.plots.timeline import client_timeline, draw_timeline, timeline_legend
-from fedsim.runs.grouping.cases import has_scenarios, listed_cases
+from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import (
     Groups,
     Labels,
@@ -59,6 +69,7 @@ from fedsim.runs.grouping.groups import (
     relabelled,
     without_references,
 )
+from fedsim.runs.grouping.listed_cases import has_scenarios, listed_cases
 
 
 @dataclass(frozen=True)
@@ -183,16 +194,17 @@ def main(
     _check_options(name, given)
 
     def figure() -> Figure:
-        if kind.x and kind.takes_metric and len(directories) == 1 and has_scenarios(Path(directories[0])):
+        if kind.x and kind.takes_metric and has_scenarios(directories):
             cases = [
                 replace(each, metric=metric or each.metric, targets=()) for each in listed_cases(directories, labels)
             ]
             if cases:
                 stated: Any = {key: each for key, each in cases[0].figure.items() if key == "band"} | dict(given)
                 _check_options(name, stated)
-                return case_curves(cases, [kind.x], stated, case_looks(cases, given), width)
+                curves = case_curves(cases, [kind.x], stated, case_looks(cases, given), width)
+                return titled(curves, notice_of(each.groups for each in cases))
         groups = relabelled(as_groups(directories, unfinished=not kind.needs_clients), labels)
-        return draw(name, groups, metric=metric, width=width, **given)
+        return titled(draw(name, groups, metric=metric, width=width, **given), notice_of([groups]))
 
     return write_figure(name, directories, out, overwrite, figure)
 

@@ -264,6 +264,15 @@ def as_png(figure: Figure, dpi: int = 200) -> bytes:
     return stream.getvalue()
 
 
+def titled(figure: Figure, *texts: str) -> Figure:
+    """Return a figure with each text that is not empty above it. It grows by their height."""
+    width, height = figure.get_size_inches()
+    if lines := [fitted(literal(each), 72 * (width - 0.3), title_size()) for each in texts if each]:
+        text = figure.suptitle("\n".join(lines), fontsize=title_size())
+        figure.set_size_inches(width, height + text.get_window_extent().height / figure.dpi + 0.08)
+    return figure
+
+
 def save(figure: Figure, folder: Path, name: str, remarks: str = "") -> None:
     """Write a figure to ``folder / name``. The end of the name, such as ``.png``, determines the format.
 

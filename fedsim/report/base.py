@@ -17,8 +17,7 @@ from matplotlib.figure import Figure
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.options import FigureOptions, StyleOptions, check_options
-from fedsim.plots.style import OwnAxes, title_size
-from fedsim.plots.text import fitted, literal
+from fedsim.plots.style import OwnAxes, titled
 from fedsim.report.brief import Brief
 from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claims_csv
 from fedsim.report.claims import ClaimResult
@@ -33,6 +32,7 @@ from fedsim.report.sites import SITE_FILES
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import as_text, paragraphs_text, print_rich, printable
 from fedsim.runs.grouping.cases import study_name
+from fedsim.runs.grouping.group_list import notice_of
 
 RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
 
@@ -109,6 +109,11 @@ class BaseReport(ABC):
         return study_name(each.comparison.groups for each in self._outcomes)
 
     @property
+    def _notice(self) -> str:
+        """How many final runs an unfinished study lacks. Every format begins with this."""
+        return notice_of(each.comparison.groups for each in self._outcomes)
+
+    @property
     def _head(self) -> Head:
         return Head(self.title or self.name or self._study, self._preface)
 
@@ -116,12 +121,16 @@ class BaseReport(ABC):
     def _preface(self) -> list[Sequence[str]]:
         """The paragraphs before the verdict or the tables."""
         paragraphs: list[Sequence[str]] = list(claim_paragraphs(self.claims))
+        if self._notice:
+            paragraphs.insert(0, [self._notice])
         if self.limitations:
             paragraphs.append([LIMITATIONS, *self.limitations])
         return paragraphs
 
     @property
     def _claim_lines(self) -> list[str]:
+        if self._notice:
+            return [self._notice]
         return [line for lines in claim_paragraphs(self.claims) for line in lines]
 
     def _with_stated(self, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -141,11 +150,7 @@ class BaseReport(ABC):
 
     def _titled(self, figure: Figure, ax: OwnAxes) -> Figure:
         """Return a figure with the study's title, unless it has the user's axes."""
-        width, height = figure.get_size_inches()
-        if self.title and ax is None:
-            text = figure.suptitle(fitted(literal(self.title), 72 * (width - 0.3), title_size()), fontsize=title_size())
-            figure.set_size_inches(width, height + text.get_window_extent().height / figure.dpi + 0.08)
-        return figure
+        return titled(figure, self.title, self._notice) if ax is None else figure
 
     def _plain_text(self, format: str) -> str:
         """Return the claims and all tables as ``rich`` or ``markdown``."""
@@ -159,7 +164,13 @@ class BaseReport(ABC):
 
     def _paper_latex(self) -> str:
         """Return the content of ``TABLE_FILE``."""
-        return as_paper_latex([*claim_tables(self.claims), *self._paper_tables()], self.warnings, self._study)
+        tables = [each._replace(caption=f"{self._notice} {each.caption}") for each in self._paper_tables()]
+        return as_paper_latex([*claim_tables(self.claims), *tables], self.warnings, self._study)
+
+    @property
+    def _all_warnings(self) -> Sequence[str]:
+        """The warnings for places without a caption, such as a CSV file."""
+        return [self._notice, *self.warnings] if self._notice else self.warnings
 
     @property
     def tables_with_warnings(self) -> list[TextTable]:
@@ -200,7 +211,8 @@ class BaseReport(ABC):
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""
         if format is None:
-            self._brief.print(sys.stdout, self._warning_lines if _prints_to_own_file() else (), self.limitations)
+            more = self._warning_lines if _prints_to_own_file() else ()
+            self._brief.print(sys.stdout, more, self.limitations, self._notice)
         elif format == "rich":
             sys.stdout.write(paragraphs_text(self._preface, bold=sys.stdout.isatty()))
             print_rich(self.tables_with_warnings if _prints_to_own_file() else self.tables)
@@ -236,7 +248,7 @@ class BaseReport(ABC):
         check_outputs(folder, names, overwrite)
         x, options = self._panels_and_options(x, None, options)
         curves = self.figure(**options) if x is None else self.figure(x, **options)
-        save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self.warnings))
+        save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self._all_warnings))
         others = self._write_figures(folder, latex, options)
         markdown = markdown_lists(self._preface) + self._markdown()
         texts = {"report.csv": self.text("csv"), "report.md": markdown, RANKING_FILE: self._ranking_csv()}
@@ -255,11 +267,13 @@ class BaseReport(ABC):
 
     def __str__(self) -> str:
         """Return the verdict, the table and its legend. The warnings were printed when the report was made."""
-        self._brief.print(stream := io.StringIO(), limitations=self.limitations)
+        self._brief.print(stream := io.StringIO(), (), self.limitations, self._notice)
         return stream.getvalue().rstrip()
 
     def __repr__(self) -> str:
-        self._brief.print(stream := io.StringIO(), [*self.remarks, *self._warning_lines], self.limitations)
+        self._brief.print(
+            stream := io.StringIO(), [*self.remarks, *self._warning_lines], self.limitations, self._notice
+        )
         return "\n".join([stream.getvalue().rstrip(), *self.notes])
 
 

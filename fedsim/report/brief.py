@@ -26,9 +26,11 @@ class Brief(NamedTuple):
     tables: Sequence[TextTable]
     legend: Sequence[Wordings]
 
-    def print(self, file: TextIO, more: Sequence[str] = (), limitations: Sequence[str] = ()) -> None:
-        """Print all parts, and then ``more`` lines. A study's ``limitations`` follow the verdict in full."""
+    def print(self, file: TextIO, more: Sequence[str] = (), limitations: Sequence[str] = (), notice: str = "") -> None:
+        """Print a ``notice``, all parts, and then ``more`` lines. A study's ``limitations`` follow the verdict."""
         verdict = [*_within(self.verdict, VERDICT_LINES), *(f"Limitation: {each}" for each in limitations)]
+        if notice:
+            verdict.insert(0, notice)
         for number, table in enumerate(self.tables, 1):
             above = verdict if number == 1 else []
             below = [*_within(self.legend, LEGEND_LINES), *more] if number == len(self.tables) else []

@@ -21,9 +21,9 @@ from fedsim.report.scenarios import study_figure
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import printable
 from fedsim.runs import print_warning
-from fedsim.runs.grouping.cases import has_scenarios, lists_cases
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
-from fedsim.runs.grouping.study_record import StudyRecord
+from fedsim.runs.grouping.listed_cases import has_scenarios
+from fedsim.runs.grouping.stored_study import only_study
 
 
 class _Delivery(NamedTuple):
@@ -86,7 +86,8 @@ def main(
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
     output = _Delivery(common_folder(directories) if out is None else Path(out), format, html, overwrite)
     _check_output(output, directories)
-    is_whole_study = _is_study(directories) and not best
+    study = only_study(directories)
+    is_whole_study = bool(study and study.cases) and not best
 
     warnings: list[str] = []
     groups: Groups = {}
@@ -101,9 +102,11 @@ def main(
     report = make(groups or directories, warnings=warnings, extra_tables=tried)
 
     has_table = table or (columns, value) != (None, None)
+    if report._notice and (has_table or format in ("csv", "latex")):  # these cannot begin with a sentence
+        print_warning(report._notice)
     if has_table:
         show_table(report.table(columns, value=value), format, output.folder, overwrite)
-    elif format is not None and is_whole_study and not (_has_cases(directories) or report.claims):
+    elif format is not None and is_whole_study and not (has_scenarios(directories) or report.claims or report._notice):
         # Programs read this output, which has never had the target and the baseline of a study without claims.
         plain = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
         if plain.tables != report.tables:
@@ -115,14 +118,6 @@ def main(
     return 0
 
 
-def _is_study(directories: Sequence[str]) -> bool:
-    return len(directories) == 1 and lists_cases(Path(directories[0]))
-
-
-def _has_cases(directories: Sequence[str]) -> bool:
-    return _is_study(directories) and has_scenarios(Path(directories[0]))
-
-
 def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
     """Check that the files of the report may be written, before any run is read."""
     if output.folder is None:
@@ -130,7 +125,7 @@ def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
             raise ConfigError("html: the runs have no common folder; name a folder for the page with --out")
         return
     check_outputs(output.folder, file_names(output.html, output.format == "latex"), output.overwrite)
-    if _has_cases(directories):
+    if has_scenarios(directories):
         check_outputs(output.folder, FIGURE_FILES, output.overwrite)
 
 
@@ -146,10 +141,10 @@ def _best(
         warnings.append(line)
         print_warning(line)
 
-    if _has_cases(directories):
+    if has_scenarios(directories):
         raise ConfigError(f"best={keys[0]}: the study has chosen its settings in each scenario; leave it out")
-    if _is_study(directories):
-        for line in StudyRecord.read(Path(directories[0])).warnings:
+    if study := only_study(directories):
+        for line in study.record.warnings:
             warn(line)
     groups = as_groups(directories, warn)
 

@@ -33,11 +33,13 @@ from fedsim.plots.style import (
     own_panels,
     save,
     share_y,
+    titled,
 )
 from fedsim.plots.text import literal, wrapped
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
 from fedsim.report.paper import Outcome, _over_seeds, _period
+from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
 from fedsim.runs.reference import is_reference
 
@@ -353,7 +355,8 @@ def write_figures(
         "cost": has_metric and (bool(outcomes[0].case.setting) or any(map(has_ratios, outcomes))),
         "vary": has_metric and bool(outcomes[0].case.setting),
     }
-    figures = {name: draw(outcomes, None, style) for name, draw in FIGURES.items() if wanted[name]}
+    notice = notice_of(each.comparison.groups for each in outcomes)
+    figures = {name: titled(draw(outcomes, None, style), notice) for name, draw in FIGURES.items() if wanted[name]}
     for name in FIGURES:
         if wanted[name]:
             save_both(figures[name], folder, f"report_{name}")

@@ -274,15 +274,20 @@ def _preamble(warnings: Sequence[str]) -> list[str]:
     return [r"% Needs \usepackage{booktabs}.", *comments]
 
 
-def as_latex(tables: Sequence[TextTable], warnings: Sequence[str] = (), study: str = "", name: str = "report") -> str:
+def as_latex(
+    tables: Sequence[TextTable], warnings: Sequence[str] = (), study: str = "", name: str = "report", notice: str = ""
+) -> str:
     """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments.
 
-    With the name of a ``study``, the tables have the labels ``tab:STUDY:NAME-1`` and so on.
+    With the name of a ``study``, the tables have the labels ``tab:STUDY:NAME-1`` and so on. Each caption begins with
+    the ``notice``.
     """
     lines = _preamble(warnings)
     for place, table in enumerate(tables, 1):
         label = [rf"\label{{{_label(study, f'{name}-{place}')}}}"] if study else []
         caption = ". ".join(_caption_text(text.removesuffix(".")) for text in (table.heading, *table.notes))
+        if notice:
+            caption = f"{_caption_text(notice)} {caption}"
         style = [r"\footnotesize", r"\setlength{\tabcolsep}{4pt}"]
         lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}", *label, *style]
         further = [r"\end{table*}", r"\begin{table*}", r"\centering", r"\caption{Continued.}", *style]

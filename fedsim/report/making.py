@@ -22,8 +22,8 @@ from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
 from fedsim.report.targets import Target, check_level, choose_target
-from fedsim.runs.grouping.cases import Case, cases_of_runs, listed_cases, relabelled_cases
-from fedsim.runs.grouping.group_list import ListedRun
+from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.group_list import ListedRun, notice_of
 from fedsim.runs.grouping.groups import (
     Groups,
     Labels,
@@ -35,8 +35,9 @@ from fedsim.runs.grouping.groups import (
     without_references,
 )
 from fedsim.runs.grouping.labels import group_name
+from fedsim.runs.grouping.listed_cases import cases_of_runs, listed_cases, relabelled_cases
 from fedsim.runs.grouping.origins import origin_warnings
-from fedsim.runs.grouping.study_record import StudyRecord
+from fedsim.runs.grouping.stored_study import Notice, StoredStudy
 from fedsim.runs.loading import Warn, print_warning
 
 __all__ = ["make_report"]
@@ -96,8 +97,8 @@ def make_report(
     only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
     listed = cases_of_runs(runs, note) if isinstance(runs, list) else []
     if listed or (isinstance(only, str | os.PathLike) and (listed := listed_cases([Path(only)], warn=note))):
-        source: Any = runs[0] if isinstance(runs, list) else runs
-        record = StudyRecord.read(source.study if isinstance(source, ListedRun) else Path(source))
+        first = next(run for each in listed[0].groups.values() for run in each if isinstance(run, ListedRun))
+        record = StoredStudy(first.study).record
         for line in record.warnings:
             note(line)
         cases, baseline = relabelled_cases(listed, labels, baseline)
@@ -112,7 +113,7 @@ def _collector(earlier: Sequence[str], warn: Warn) -> tuple[list[str], Warn]:
     lines = list(earlier)
 
     def note(line: str) -> None:
-        if line not in lines:
+        if line not in lines and not isinstance(line, Notice):
             lines.append(line)
             warn(line)
 
@@ -240,6 +241,8 @@ def _report_of_case(case: Case, given: dict[str, Any], caveats: Sequence[str], *
 
 def _claims(cases: Sequence[Case], reports: Mapping[str, Report], given: Mapping[str, Any]) -> list[ClaimResult]:
     """Return the results of the study's claims, with the reason wherever a report's ranking disagrees."""
+    if notice_of(each.groups for each in cases):
+        return []
     is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}
     deciding = {
         label: (each.measure if is_as_stated else "", each.rankings[each.measure])

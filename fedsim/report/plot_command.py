@@ -12,6 +12,7 @@ from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.plots.command import write_figure
 from fedsim.plots.options import CommandOptions, figure_options, set_limits, style_of
+from fedsim.plots.style import titled
 from fedsim.report.command import parse_levels
 from fedsim.report.figures import FIGURES, RATIOS
 from fedsim.report.making import make_report
@@ -61,6 +62,6 @@ def main(
         figure = FIGURES[name](report._outcomes, width, report._panels_and_options(None, None, given)[1])
         for ax in figure.axes:
             set_limits(ax, options)
-        return figure
+        return titled(figure, report._notice)
 
     return write_figure(name, directories, out, overwrite, draw)

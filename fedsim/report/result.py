@@ -182,12 +182,12 @@ class Report(BaseReport):
         """The numbers with the columns of ``report.csv``. The column ``warnings`` is there even if it is empty."""
         import pandas as pd
 
-        text = as_csv(self.comparison, for_spreadsheets=False, warnings=self.warnings)
+        text = as_csv(self.comparison, for_spreadsheets=False, warnings=self._all_warnings)
         table = pd.DataFrame(csv.DictReader(io.StringIO(text)))
         for name in table.columns.difference([*TEXT_COLUMNS, "target_chosen_from_data"]):
             # Python reads every digit of a number, unlike the parser of pandas.
             table[name] = [int(text) if text.isdigit() else float(text or "nan") for text in table[name]]
-        return table if self.warnings else table.assign(warnings="")
+        return table if self._all_warnings else table.assign(warnings="")
 
     @property
     def _outcome(self) -> Outcome:
@@ -219,12 +219,13 @@ class Report(BaseReport):
         """Return tables and warnings as ``rich`` for a terminal, ``markdown``, ``csv`` or ``latex``."""
         check_choice("format", format, FORMATS)
         if format == "csv":
-            return as_csv(self.comparison, warnings=self.warnings)
+            return as_csv(self.comparison, warnings=self._all_warnings)
         if format == "latex":
             names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
             tables = with_findings(self.tables, data_findings(self.comparison.groups))
             claims = as_paper_latex(claim_tables(self.claims, "report-claim"), (), self._study) if self.claims else ""
-            return claims + as_latex([_renamed(table, names) for table in tables], self.warnings, self._study)
+            renamed = [_renamed(table, names) for table in tables]
+            return claims + as_latex(renamed, self.warnings, self._study, notice=self._notice)
         return self._plain_text(format)
 
     @property

@@ -28,6 +28,7 @@ from fedsim.report.summaries import final_and_best
 from fedsim.report.tables import NONE, rounded
 from fedsim.report.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name
+from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_finished
 from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.ranking import Ranking
@@ -136,6 +137,8 @@ def results_table(
         caption += f" {_BOLD} method."
     if hidden:
         caption += f" The cells also differ in {', '.join(hidden)}."
+    if notice := notice_of(each.comparison.groups for each in outcomes):
+        caption = f"{notice} {caption}"
     case = outcomes[0].case
     stated = setting.removesuffix(case.setting) + (case.setting_label or case.setting)
     table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, stated))

@@ -89,7 +89,7 @@ class ScenarioReport(BaseReport):
 
     @property
     def _general_verdict(self) -> list[str]:
-        return [f"{label}: {' '.join(each.verdict)}" for label, each in self.reports.items()]
+        return [f"{label}: {' '.join(each._general_verdict)}" for label, each in self.reports.items()]
 
     @property
     def _whole_verdict(self) -> list[str]:
@@ -177,7 +177,9 @@ class ScenarioReport(BaseReport):
         """Return the tables as ``rich``, ``markdown`` or ``csv``; as ``latex`` without those of single cases."""
         check_choice("format", format, FORMATS)
         if format == "csv":
-            return self._joined([as_csv(each.comparison, warnings=self.warnings) for each in self.reports.values()])
+            return self._joined(
+                [as_csv(each.comparison, warnings=self._all_warnings) for each in self.reports.values()]
+            )
         if format == "latex":
             return self._paper_latex()
         return self._plain_text(format)
@@ -206,7 +208,7 @@ class ScenarioReport(BaseReport):
 
     @property
     def _short_verdict(self) -> list[str]:
-        firsts = [f"{label}: {each.verdict[0]}" for label, each in self.reports.items()]
+        firsts = [f"{label}: {each._general_verdict[0]}" for label, each in self.reports.items()]
         firsts += dict.fromkeys(f"However, {line}." for each in self.reports.values() for line in each.caveats)
         return [
             *(self._general_verdict if len(self.cases) <= WHOLE_VERDICTS else firsts),

@@ -21,7 +21,7 @@ from fedsim.plots.fonts import families_for
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style
 from fedsim.plots.sites import SitePanel, site_figure
-from fedsim.plots.style import OwnAxes, first_panel
+from fedsim.plots.style import OwnAxes, first_panel, titled
 from fedsim.report.brief import Brief, Wordings, optional
 from fedsim.report.comparison import Comparison
 from fedsim.report.figures import save_both
@@ -35,6 +35,7 @@ from fedsim.report.terminal import column_key, print_verdict
 from fedsim.report.verdict import _count, _names
 from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.folds import fold_of
+from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.own_rows import is_judged_on_other_sites
 
@@ -392,13 +393,14 @@ def write_sites(
             if is_output(folder, name):
                 (folder / name).unlink(missing_ok=True)
         return {}
-    figure = sites_figure(reports, looks)
+    notice = notice_of(each.results.groups for each in reports.values())
+    figure = titled(sites_figure(reports, looks), notice)
     findings = list(dict.fromkeys(line for each in reports.values() for line in each.results.findings))
     save_both(figure, folder, "report_sites", " | ".join(f"Warning: {one_line(line)}" for line in findings))
     study = study_name(each.results.groups for each in reports.values())
     contents = {"csv": csv_text}
     if tables:
-        contents["tex"] = as_latex(with_findings(tables, findings), (), study, "sites")
+        contents["tex"] = as_latex(with_findings(tables, findings), (), study, "sites", notice)
     for kind, text in contents.items():
         with output(folder, f"report_sites.{kind}") as draft:
             draft.write_text(text, encoding="utf-8", newline="\n")

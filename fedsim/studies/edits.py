@@ -10,7 +10,8 @@ from pathlib import Path
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs import load_all
-from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim, listed_cases
+from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim
+from fedsim.runs.grouping.listed_cases import listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.cases import cases_of
 from fedsim.studies.claims import changed_conditions, claim_conditions

@@ -93,6 +93,8 @@ class Plan:
         """The settings that have passed all checks, also that of the memory, by :func:`without_seed`."""
         self._fitted: dict[tuple[str, str], Fitted] = {}
         """The overrides that a run uses and those that it leaves out, by name and values of the grid."""
+        self._added: set[tuple[str, str]] = set()
+        """The keys of those that :meth:`add` has checked. Each check loads the data."""
         self._replaced: dict[str, dict[str, str]] = {}
         """For each override of a replaced part, the new choice by the name of the method."""
         self._used: dict[str, set[str]] = {}
@@ -152,6 +154,8 @@ class Plan:
 
     def add(self, method: Method, point: Mapping[str, Any]) -> None:
         """Check a combination beyond a method's grid, for :meth:`runs`; raise a ConfigError if it cannot run."""
+        if (method.name, repr(point)) in self._added:
+            return
         try:
             self._add(method, point)
         finally:
@@ -159,6 +163,7 @@ class Plan:
         for override, error in self.fitted(method, point).dropped.items():
             if override in overrides_of(point):
                 raise error
+        self._added.add((method.name, repr(point)))
 
     def _add(self, method: Method, point: Mapping[str, Any]) -> None:
         """Fit and check a run. Only the loaded data show whether the inherited settings ``OF_IMAGES`` fit them."""

@@ -22,8 +22,11 @@ from fedsim.report.claims import ClaimResult
 from fedsim.report.figures import FIGURE_FILES, RATIOS, write_figures
 from fedsim.report.scenarios import ScenarioReport, study_figure
 from fedsim.runs import Run
-from fedsim.runs.grouping.cases import CASE_LIST, Case, case_list, label_in
-from fedsim.runs.grouping.group_list import GROUP_LIST
+from fedsim.runs.grouping.cases import Case, case_list, label_in
+from fedsim.runs.grouping.group_list import CASE_LIST, GROUP_LIST
+from fedsim.runs.grouping.study_plan import FINAL as FINAL
+from fedsim.runs.grouping.study_plan import TUNING as TUNING
+from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.loading import MARKER
 from fedsim.studies.cases import cases_of
 from fedsim.studies.study import Study
@@ -31,9 +34,6 @@ from fedsim.sweeps.index import check_folder
 
 if TYPE_CHECKING:
     import pandas as pd
-
-TUNING, FINAL = "tuning", "final"
-"""The folders of the two sweeps within the folder of a study."""
 
 CHOSEN_FILE, TUNING_FILE = "chosen.yaml", "tuning.md"
 
@@ -83,6 +83,7 @@ class StudyResult:
     failed: Sequence[str]
     cases: Sequence[Case] = ()
     chosen_text: str = ""
+    _plan: StudyPlan | None = None
 
     @property
     def reports(self) -> Mapping[str, Report]:
@@ -141,6 +142,8 @@ class StudyResult:
         if isinstance(self.report, Report):
             style: FigureOptions = {"band": options.get("band")}
             write_figures([self.report._outcome], self.path, RATIOS not in options.get("x", ()), style)
+        if self._plan is not None:
+            replace(self._plan, replaced={}, finished=True).write(self.path)
 
     def __str__(self) -> str:
         return str(self.report)

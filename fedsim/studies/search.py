@@ -139,10 +139,10 @@ class GridSearch:
         self._extensions: Counter[str] = Counter()
 
     @property
-    def can_grow(self) -> bool:
-        """Whether the grid has a key that may be extended."""
+    def room(self) -> int:
+        """The most trials that extensions may still add."""
         keys = {key for each in self.trials for key in each.values}
-        return any(self._study.extensions(key) and len(self._numbers(key)) > 1 for key in keys)
+        return sum(self._study.extensions(key) - self._extensions[key] for key in keys if len(self._numbers(key)) > 1)
 
     def best_at_pause(self, trials: Sequence[Trial], criterion: Criterion) -> list[Trial]:
         """Return those of some trials that go on: the best at the pause, and all that tie with the last of them."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
 from fedsim.runs.grouping.corrections import release_number
+from fedsim.runs.grouping.study_plan import result_stamp
 from fedsim.runs.loading import Warn
 from fedsim.runs.pause_marks import PRUNED, mark_pause
 from fedsim.runs.storage.pause import Pause
@@ -33,6 +34,10 @@ class StageRuns:
         """The runs that have failed, as paths within the study's folder, by the names of their folders."""
         self.left: dict[Path, Stop] = {}
         """The stopped runs that only a node with another processor can continue, by folder."""
+        self.replaced: dict[str, str] = {}
+        """See :attr:`StudyPlan.replaced`."""
+        self._launched: set[str] = set()
+        """The names of the folders whose runs this command has made or kept."""
         self._columns = _index_columns(plan)
         self._launch = launch
         self._warn = warn
@@ -55,6 +60,26 @@ class StageRuns:
             self._make(missing, pause=pause)
             reached = self._at(pause, distinct)
         return self._noted(runs, reached)
+
+    def stored(self, runs: Sequence[PlannedRun], pause: Pause | None) -> dict[str, Run]:
+        """Return the results of :meth:`complete` or :meth:`until` that exist already."""
+        self.place(runs)
+        placed = {each.name: self._placed[each.name] for each in runs}
+        kept = [each for each in placed.values() if each.name in self._launched or not each.config["overwrite"]]
+        if pause is None:
+            found = {name: run for name, run in self._results.items() if run.finished}
+            found |= complete_runs([each for each in kept if each.name not in found], self.folder)
+        else:
+            found = self._at(pause, kept)
+        return {name: found[each.name] for name, each in placed.items() if each.name in found}
+
+    def place(self, runs: Sequence[PlannedRun]) -> None:
+        """Choose the folders of those runs that have none yet."""
+        if new := [each for each in runs if each.name not in self._placed]:
+            for run, path in zip(new, self._cache.folders_for(new, self.folder, self._warn), strict=True):
+                self._placed[run.name] = run._replace(name=path.name, has_folder=True)
+                if run.config["overwrite"] and (stamp := result_stamp(path)):
+                    self.replaced.setdefault(f"{self.folder.name}/{path.name}", stamp)
 
     def path_of(self, run: PlannedRun) -> Path:
         """Return the folder of a run that this object has been given."""
@@ -107,13 +132,10 @@ class StageRuns:
 
     def _prepared(self, runs: Sequence[PlannedRun]) -> list[PlannedRun]:
         """Return the runs to launch, with the names of their folders. Equal runs of two methods share one."""
-        launched = {each.name for each in self._placed.values()}
-        new = [each for each in runs if each.name not in self._placed]
-        for run, path in zip(new, self._cache.folders_for(new, self.folder, self._warn), strict=True):
-            self._placed[run.name] = run._replace(name=path.name, has_folder=True)
+        self.place(runs)
         distinct = {self._placed[each.name].name: self._placed[each.name] for each in runs}
         waiting = [each for each in distinct.values() if each.name not in self.failed]
-        return [_continued(each) if each.name in launched else each for each in waiting]
+        return [_continued(each) if each.name in self._launched else each for each in waiting]
 
     def _at(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         reached = {}
@@ -130,9 +152,39 @@ class StageRuns:
         """Record results and failures, and return the results by the planned names."""
         self._results |= by_folder
         names = {each.name: self._placed[each.name].name for each in runs}
+        self._launched.update(names.values())
         lost = [name for name in names.values() if name not in by_folder and self.folder / name not in self.left]
         self.failed |= {name: f"{self.folder.name}/{name}" for name in lost}
         return {planned: by_folder[name] for planned, name in names.items() if name in by_folder}
+
+
+class StoredRuns:
+    """Stands in for :class:`StageRuns`, and starts nothing. A run without a result ends its search, as if stopped."""
+
+    def __init__(self, stage: StageRuns) -> None:
+        self.folder = stage.folder
+        self.left: set[str] = set()
+        self._stage = stage
+
+    def complete(self, runs: Sequence[PlannedRun]) -> dict[str, Run]:
+        """Return the complete runs by name."""
+        return self.until(None, runs)
+
+    def until(self, pause: Pause | None, runs: Sequence[PlannedRun]) -> dict[str, Run]:
+        """Return the runs that have reached a pause, by name."""
+        stage, found = self._stage, self._stage.stored(runs, pause)
+        self.left |= {each.name for each in runs if stage.path_of(each).name not in stage.failed} - found.keys()
+        return found
+
+    def has_left(self, runs: Sequence[PlannedRun]) -> bool:
+        """Return whether one of some runs is still to be made."""
+        return any(each.name in self.left for each in runs)
+
+    def mark_pruned(self, runs: Sequence[PlannedRun]) -> None:
+        """Do nothing."""
+
+    def warn_of_other_code(self) -> None:
+        """Do nothing."""
 
 
 def _continued(run: PlannedRun) -> PlannedRun:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +11,10 @@ from typing import Any
 from fedsim.core.errors import FedsimError
 from fedsim.report.choice import NO_VALUES, values_text
 from fedsim.report.making import report_of_cases
-from fedsim.runs import Run, print_warning
+from fedsim.runs import Run, is_complete, print_warning
+from fedsim.runs.grouping.stored_study import plan_statuses
+from fedsim.runs.grouping.study_plan import StudyPlan
+from fedsim.runs.status import DONE
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.cases import cases_of
 from fedsim.studies.chosen_file import chosen_text
@@ -18,6 +22,7 @@ from fedsim.studies.edits import default_criterion, first_plan, with_criterion, 
 from fedsim.studies.file import LIMITS
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
 from fedsim.studies.plan import Plan, PlannedRun
+from fedsim.studies.planner import Planner, chosen_values, final_runs
 from fedsim.studies.result import FINAL, TUNING, StudyResult
 from fedsim.studies.run_cache import RunCache
 from fedsim.studies.stage_runs import Launcher as Launcher
@@ -40,6 +45,7 @@ class Stages:
         self.failed: list[str] = []
         self._lost: list[Sequence[str]] = []
         """The failed final runs, as the study's record has them."""
+        self._has_launched = False
 
     def _warn(self, line: str) -> None:
         line = with_python_forms(line, OF_COMPARE)
@@ -64,25 +70,23 @@ class Stages:
             record = record._replace(default_by=by)
             if self.study.has_default_seed:
                 record = record._replace(default_seed=self.study.tuning_seeds[0])
-            record.write(self.folder)  # the tuning may be stopped
         study, caveats = with_marks(self.study, record)
         for line in (*self.plan.warnings, *caveats):
             self._warn(line)
         cache = RunCache(self.plan, self.folder, self.allow_changes)
         cache.update()
-        tuning_runs = self._runs_of(TUNING, cache)
+        tuning_runs = StageRuns(self.plan, self.folder / TUNING, self._launch_tuning, self._warn, cache)
+        final = StageRuns(self.plan, self.folder / FINAL, self.launch, self._warn, cache)
+        self._planner = Planner(self.plan, study, tuning_runs, final, caveats)
+        foreseen = self._planner.foresee()
+        record.write(self.folder)  # a study that is stopped may have results, too
+        self._store(foreseen)
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         self.failed += tuning_runs.failed.values()
-        chosen = {}
-        for method in self.plan.methods:
-            if len(points := self.plan.points(method)) == 1:
-                chosen[method.name] = points[0]
-            for name in (in_fold(method.name, fold) for fold in self.plan.folds[method.name]):
-                if name in choices and (best := choices[name].best) is not None:
-                    chosen[name] = dict(best.values)
-        record.write(self.folder)  # a study that is stopped may have results, too
-        groups = self._final_runs(chosen, self._runs_of(FINAL, cache), tuning_runs.left)
+        chosen, decided = chosen_values(self.plan, choices), self._planner.after(tuning, choices)
+        self._store(decided)
+        groups = self._final_runs(chosen, final, tuning_runs.left)
         if not groups:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
         cases = [
@@ -109,10 +113,24 @@ class Stages:
         report = report_of_cases(cases, self._print_unless_shown, self.warnings, notes, caveats=caveats)
         record._replace(warnings=self.warnings, notes=notes, caveats=caveats, failed=self._lost).write(self.folder)
         text = chosen_text(study, self.plan, chosen)
-        return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases, text)
+        return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases, text, decided)
 
-    def _runs_of(self, stage: str, cache: RunCache) -> StageRuns:
-        return StageRuns(self.plan, self.folder / stage, self.launch, self._warn, cache)
+    def _launch_tuning(self, runs: Sequence[PlannedRun], folder: Path, *arguments: Any, **options: Any) -> None:
+        """Launch a step of the tuning. The plan first gets the decisions that have led to it."""
+        if self._has_launched and (self.plan.rerun or not all(is_complete(folder / each.name) for each in runs)):
+            self._store(self._planner.foresee())
+        self._has_launched = True
+        self.launch(runs, folder, *arguments, **options)
+
+    def _store(self, plan: StudyPlan) -> None:
+        """Write a plan. A finished study that has nothing to do stays finished."""
+        with contextlib.suppress(FedsimError):  # a missing or damaged plan is replaced
+            if plan == StudyPlan.read(self.folder) and self._is_done(plan):
+                return
+        plan.write(self.folder)
+
+    def _is_done(self, plan: StudyPlan) -> bool:
+        return set(plan_statuses(plan, self.folder).values()) == {DONE}
 
     def _final_runs(
         self, chosen: Mapping[str, Mapping[str, Any]], stage: StageRuns, left: Mapping[Path, Stop]
@@ -122,11 +140,11 @@ class Stages:
         Raises:
             StoppedError: if stopped runs remain, also those that the tuning has ``left``.
         """
-        study, planned = self.study, dict[str, list[PlannedRun]]()
-        for method in self.plan.methods:
-            for fold in self.plan.folds[method.name]:
-                if (point := chosen.get(in_fold(method.name, fold), chosen.get(method.name))) is not None:
-                    planned.setdefault(method.name, []).extend(self.plan.runs(method, point, study.seeds, fold))
+        study, by_fold = self.study, final_runs(self.plan, chosen)
+        planned = {
+            name: [run for fold in folds for run in by_fold.get(in_fold(name, fold), ())]
+            for name, folds in self.plan.folds.items()
+        }
         complete = stage.complete([run for runs in planned.values() for run in runs])
         if left or stage.left:
             raise StoppedError({**left, **stage.left}, self.folder)

@@ -13,7 +13,7 @@ from fedsim.runs.loading import Warn
 from fedsim.runs.storage.pause import NOT_RESUMABLE, Pause
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.search import FEWEST_KEPT, Search, Trial
-from fedsim.studies.stage_runs import StageRuns
+from fedsim.studies.stage_runs import StageRuns, StoredRuns
 from fedsim.studies.study import Study
 from fedsim.studies.values import value_text
 
@@ -25,16 +25,18 @@ class Tuning:
     """Runs the grids of all cases, with pruning and extensions if the study has them.
 
     Each fold has its own search, because the validation rows of the other folds include its test rows. No decision is
-    stored: a study that is started again makes the same ones from the metrics of its runs.
+    read back: a study that is started again makes the same ones from the metrics of its runs.
     """
 
-    def __init__(self, plan: Plan, study: Study, runs: StageRuns, warn: Warn) -> None:
+    def __init__(self, plan: Plan, study: Study, runs: StageRuns | StoredRuns, warn: Warn) -> None:
         self._study = study
         self._runs = runs
         self._warn = warn
         self._cases = [case for case, _ in plan.cases]
         tuned = [each for each in plan.methods if len(plan.points(each)) > 1]
         self._searches = [Search(plan, method, fold) for method in tuned for fold in plan.folds[method.name]]
+        self.searches = {each.name: each for each in self._searches}
+        """Also those that are given up."""
         self._criteria: dict[str, Criterion] = {}
         """By the label of each case that has results."""
 
@@ -44,7 +46,7 @@ class Tuning:
         Raises:
             FedsimError: if all runs have failed.
         """
-        if self._study.extend and not any(grid.can_grow for each in self._searches for grid in each.grids):
+        if self._study.extend and not any(grid.room for each in self._searches for grid in each.grids):
             extend = value_text(self._study.extend)
             self._warn(f"tuning.extend={extend}: has no effect; give a method a grid of two numbers or more")
         if self._study.prune:

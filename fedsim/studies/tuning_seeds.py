@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs import load_all
-from fedsim.runs.grouping.cases import listed_cases
+from fedsim.runs.grouping.listed_cases import listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.file import FIRST_TUNING_SEED, default_tuning_seed
 from fedsim.studies.result import TUNING

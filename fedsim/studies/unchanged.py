@@ -11,6 +11,7 @@ import matplotlib
 from fedsim.core.files import read_text, write
 from fedsim.core.outputs import OUTPUT_LIST, is_output
 from fedsim.runs.grouping.cases import case_list
+from fedsim.runs.grouping.study_plan import PLAN_FILE
 from fedsim.runs.provenance.code.hashes import source_hashes
 from fedsim.runs.provenance.named_files import file_sha256
 from fedsim.studies.result import FINAL, TUNING, StudyResult
@@ -35,7 +36,7 @@ def write_if_changed(result: StudyResult, html: bool, overwrite: bool) -> None:
 def _stamp(result: StudyResult, html: bool) -> str:
     folder, report = result.path, result.report
     names = sorted(name for name in os.listdir(folder) if name != OUTPUT_LIST and is_output(folder, name))
-    outputs = {name: file_sha256(folder / name) for name in names}
+    outputs = {name: file_sha256(folder / name) for name in (*names, PLAN_FILE)}
     files = [each for stage in (TUNING, FINAL) for each in folder.glob(f"{stage}/*/metrics.parquet/*")]
     files += folder.glob(f"{FINAL}/*/*")
     runs = sorted((str(each), each.lstat().st_ctime_ns) for each in files)

@@ -21,11 +21,12 @@ from fedsim.report.claims import target_of
 from fedsim.report.run_metrics import how_diverged, late_mean
 from fedsim.report.targets import Target, choose_target, cost_to_target
 from fedsim.runs import Run
-from fedsim.runs.grouping.cases import label_in, listed_cases
+from fedsim.runs.grouping.cases import label_in
 from fedsim.runs.grouping.compared_settings import comparable_settings
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.labels import is_within, strategy_name
+from fedsim.runs.grouping.listed_cases import listed_cases
 from fedsim.runs.grouping.run_values import DATA_HASH, ComparedSettings
 from fedsim.runs.loading import run_statuses
 from fedsim.runs.parts import PARTS

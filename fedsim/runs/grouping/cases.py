@@ -8,19 +8,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
-from fedsim.runs.grouping.group_list import GROUP_LIST, ListedRun
-from fedsim.runs.grouping.groups import Groups, Labels, as_groups, relabelled
-from fedsim.runs.loading import Warn, print_warning
-from fedsim.runs.results import read_mapping
-
-CASE_LIST = "cases.json"
-"""Name of the file in which a study lists its cases. Their runs are in ``GROUP_LIST``."""
+from fedsim.runs.grouping.group_list import Groups
 
 _LATER_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
 """Keys of a case that the lists of earlier releases lack."""
@@ -116,81 +110,13 @@ def case_list(cases: Sequence[Case]) -> str:
     return json.dumps({"cases": entries}, indent=1) + "\n"
 
 
-def listed_cases(
-    directories: Sequence[str | Path], labels: Labels | None = None, warn: Warn = print_warning
-) -> list[Case]:
-    """Return the cases that have runs, if ``directories`` is the folder of one study; otherwise an empty list.
-
-    ``labels`` are new labels of methods.
-
-    Raises:
-        FedsimError: if the list is damaged.
-    """
-    folder = Path(directories[0])
-    if len(directories) > 1 or not (entries := _entries(folder)):
-        return []
-    groups, cases = as_groups(folder, warn), []
-    for entry in entries:
-        case = Case(**{**entry, "groups": {}, "claims": [Claim(**each) for each in entry.get("claims", ())]})
-        own = _groups_in(case.label, entry["groups"], groups)
-        cases += [replace(case, groups=own)] if own else []
-    return relabelled_cases(cases, labels)[0]
-
-
-def cases_of_runs(runs: Sequence[object], warn: Warn = print_warning) -> list[Case]:
-    """Return the cases with only these runs, if all were loaded from one study; otherwise an empty list."""
-    of_study = [run for run in runs if isinstance(run, ListedRun)]
-    if len(of_study) < len(runs) or len({run.study for run in of_study}) != 1:
-        return []
-    groups, whole = as_groups(of_study, warn), listed_cases([of_study[0].study], warn=lambda line: None)
-    cases = [replace(case, groups=_groups_in(case.label, case.groups, groups)) for case in whole]
-    if sum(map(len, groups.values())) < sum(len(each) for case in whole for each in case.groups.values()):
-        cases = [replace(case, claims=()) for case in cases]  # they were planned for all runs
-    return [case for case in cases if case.groups]
-
-
-def _groups_in(case: str, methods: Iterable[str], groups: Groups) -> Groups:
-    return {name: groups[label] for name in methods if (label := label_in(name, case)) in groups}
-
-
-def methods_by_label(folder: Path) -> dict[str, tuple[str, str]]:
-    """Return the method and the scenario of each group of a study; empty if it does not list its cases."""
+def methods_by_label(entries: Iterable[Mapping[str, Any]]) -> dict[str, tuple[str, str]]:
+    """Return the method and the scenario of each group of a study, given the entries of its cases."""
     return {
         label_in(method, Case(each["scenario"], each["setting"], each["value"]).label): (method, each["scenario"])
-        for each in _entries(folder)
+        for each in entries
         for method in each["groups"]
     }
-
-
-def relabelled_cases(
-    cases: Sequence[Case], labels: Labels | None, baseline: str | None = None
-) -> tuple[list[Case], str | None]:
-    """Return the cases with new labels of methods and of the varied setting, and the new label of ``baseline``."""
-    if labels and cases and (key := cases[0].setting):
-        text, labels = _split_labels(labels, key)
-        if text is not None:
-            cases = [replace(each, setting_label=check_setting_label(key, text)) for each in cases]
-    methods = {name: runs for case in cases for name, runs in case.groups.items()}
-    names = dict(zip(methods, relabelled(methods, labels), strict=True)) if methods else {}
-    renamed = [
-        replace(
-            each,
-            groups={names[name]: runs for name, runs in each.groups.items()},
-            baseline=names.get(each.baseline or ""),
-            claims=[_relabelled_claim(claim, names) for claim in each.claims],
-        )
-        for each in cases
-    ]
-    return renamed, baseline if baseline in names.values() else names.get(baseline or "", baseline)
-
-
-def _split_labels(labels: Labels, key: str) -> tuple[str | None, Labels]:
-    """Return the user's label for the setting ``key``, if there is one, and the labels of the methods."""
-    if isinstance(labels, Mapping):
-        return labels.get(key), {name: each for name, each in labels.items() if name != key}
-    words = [labels] if isinstance(labels, str) else labels
-    of_methods = [word for word in words if not word.startswith(f"{key}=")]
-    return next((word.partition("=")[2] for word in reversed(words) if word not in of_methods), None), of_methods
 
 
 def check_setting_label(key: str, text: object) -> str:
@@ -200,27 +126,10 @@ def check_setting_label(key: str, text: object) -> str:
     return text
 
 
-def _relabelled_claim(claim: Claim, names: Mapping[str, str]) -> Claim:
-    method, *against = (names.get(label, label) for label in (claim.method, *claim.against))
-    return replace(claim, method=method, against=against)
-
-
-def lists_cases(folder: Path) -> bool:
-    """Return whether a folder has a study that lists its cases."""
-    return bool(_entries(folder))
-
-
-def has_scenarios(folder: Path) -> bool:
-    """Return whether a folder has a study with scenarios or a varied setting."""
-    return any(each["scenario"] or each["setting"] for each in _entries(folder))
-
-
-def _entries(folder: Path) -> list[dict[str, Any]]:
-    if not all((folder / name).is_file() for name in (CASE_LIST, GROUP_LIST)):
-        return []
-    entries: Any = read_mapping(folder / CASE_LIST).get("cases")
+def checked_cases(entries: Any, file: Path) -> list[dict[str, Any]]:
+    """Return the entries of cases that were read from a file; raise a ConfigError if they are none."""
     if not isinstance(entries, list) or not all(map(_is_case, entries)):
-        raise ConfigError(f"{folder / CASE_LIST}: is not a list of cases; delete it, and run the study again")
+        raise ConfigError(f"{file}: is not a list of cases; delete it, and run the study again")
     return entries
 
 

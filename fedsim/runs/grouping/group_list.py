@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError
+from fedsim.runs.grouping.study_plan import is_below
 from fedsim.runs.results import Run, read_mapping
 
 GROUP_LIST = "groups.json"
 """Name of a file with the run directories of each group, relative to the file: ``{"FedAvg": ["final/seed0"]}``."""
 
 
+CASE_LIST = "cases.json"
+"""Name of the file in which a study lists its cases. Their runs are in ``GROUP_LIST``."""
+
+Groups = Mapping[str, Sequence[Run]]
+"""The runs of each group, by the label of the group."""
+
+
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
-class ListedRun(Run):
-    """A final run of a study, which keeps its group in any list of runs."""
+class StudyRun(Run):
+    """A final run of a study."""
 
     study: Path
+    notice: str = ""
+    """The sentence on the runs that the study lacked when this one was read."""
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class ListedRun(StudyRun):
+    """A final run that keeps its group in any list of runs."""
+
     label: str
     """The label of its group: the method, followed by the case if there is one."""
     method: str
@@ -36,10 +53,15 @@ def listed_groups(folder: Path) -> dict[str, list[Path]] | None:
         return None
     listed = read_mapping(path)
     for label, names in listed.items():
-        if not isinstance(names, list) or not all(map(_is_below, names)):
+        if not isinstance(names, list) or not all(map(is_below, names)):
             raise ConfigError(f"{path}: {label} must be a list of folders below {folder}; repair or delete the file")
     return {label: [folder / name for name in names] for label, names in listed.items()}
 
 
-def _is_below(name: object) -> bool:
-    return isinstance(name, str) and not Path(name).is_absolute() and ".." not in Path(name).parts
+def notice_of(groups: Iterable[Groups]) -> str:
+    """Return how many final runs the studies of some groups lack; empty if all are finished."""
+    runs = [run for each in groups for runs in each.values() for run in runs]
+    notices = {run.study: run.notice for run in runs if isinstance(run, StudyRun)}
+    if len(notices) == 1 and all(isinstance(run, StudyRun) for run in runs):
+        return notices.popitem()[1]
+    return " ".join(f"{study}: {text}" for study, text in notices.items() if text)

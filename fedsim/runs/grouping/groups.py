@@ -11,7 +11,7 @@ import json
 import math
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +23,8 @@ from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
 from fedsim.runs.grouping.evidence import Evidence, differing, without_copies, without_outputs
 from fedsim.runs.grouping.folds import run_key
-from fedsim.runs.grouping.group_list import ListedRun, listed_groups
+from fedsim.runs.grouping.group_list import Groups as Groups
+from fedsim.runs.grouping.group_list import ListedRun, StudyRun
 from fedsim.runs.grouping.labels import (
     automatic_labels,
     distinguishing_settings,
@@ -35,13 +36,11 @@ from fedsim.runs.grouping.labels import (
 from fedsim.runs.grouping.origins import named_groups, origin_warnings
 from fedsim.runs.grouping.own_partitions import has_partition_by_seed
 from fedsim.runs.grouping.run_values import DATA_HASH, ComparedSettings
-from fedsim.runs.loading import Warn, load_all, print_warning, readable
+from fedsim.runs.grouping.stored_study import contents_of, runs_in
+from fedsim.runs.loading import Warn, print_warning, readable
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats, Run
 from fedsim.runs.settings import is_from_python
-
-Groups = Mapping[str, Sequence[Run]]
-"""The runs of each group, by the label of the group."""
 
 Source = str | os.PathLike[str] | Run
 """A run directory, a folder with runs, or a :class:`~fedsim.Run`."""
@@ -104,14 +103,14 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
 
     def load(given: Source | Iterable[Source]) -> list[Run]:
         sources = _as_list(given)
-        directories = [source for source in sources if not isinstance(source, Run)]
-        return [source for source in sources if isinstance(source, Run)] + load_all(directories, warn, unfinished)
+        folders = [contents_of(Path(each), warn) for each in sources if not isinstance(each, Run)]
+        return [each for each in sources if isinstance(each, Run)] + runs_in(folders, warn, unfinished)
 
     if isinstance(runs, Mapping):
         groups = {str(label): loaded for label, sources in runs.items() if (loaded := load(sources))}
     else:
         runs = _without_failed(_as_list(runs))
-        groups = _groups_of_sources(runs, load, warn)
+        groups = _groups_of_runs(readable(load(runs), warn), warn)
     if not groups:
         raise ConfigError(f"{' '.join(map(str, runs))}: no run found (a run has a config.yaml)")
     return groups
@@ -122,34 +121,21 @@ def _as_list(sources: Source | Iterable[Source]) -> list[Source]:
 
 
 def _without_failed(sources: list[Source]) -> list[Source]:
-    """Return the sources other than the failed runs of studies, or all sources if there are no others."""
-    failed = {each for each in sources if isinstance(each, ListedRun) and each.failed}
+    """Return the sources other than the incomplete runs of studies, or all sources if there are no others."""
+    failed = {each for each in sources if isinstance(each, StudyRun) and not each.finished}
     if not failed:
         return sources
     return [each for each in sources if each not in failed] or sources
 
 
-def _groups_of_sources(
-    sources: list[Source], load: Callable[[Iterable[Source]], list[Run]], warn: Warn
-) -> dict[str, list[Run]]:
+def _groups_of_runs(runs: Sequence[Run], warn: Warn) -> dict[str, list[Run]]:
     """Group the runs of studies as these have listed them, and all other runs by their settings."""
-    lists = [None if isinstance(each, Run) else listed_groups(Path(each)) for each in sources]
-    others = [each for each, listed in zip(sources, lists, strict=True) if listed is None]
-    found = readable(load(others), warn)
-    groups = group([run for run in found if not isinstance(run, ListedRun)], warn)
-    _add_runs_of_studies(groups, [run for run in found if isinstance(run, ListedRun)], len(sources))
-    for folder, listed in zip(sources, lists, strict=True):
-        for label, directories in (listed or {}).items():
-            if loaded := readable(load(directories), warn):
-                groups[label if len(sources) == 1 else f"{label}, {folder}"] = loaded
-    return groups
-
-
-def _add_runs_of_studies(groups: dict[str, list[Run]], runs: Sequence[ListedRun], source_count: int) -> None:
-    """Add runs that were loaded from studies. Their labels name the study, unless all sources are runs of one."""
-    is_one_study = len(runs) == source_count and len({run.study for run in runs}) == 1
-    for run in {(run.label, run.path): run for run in runs}.values():  # a run counts once
+    groups = group([run for run in runs if not isinstance(run, ListedRun)], warn)
+    listed = {(run.label, run.path): run for run in runs if isinstance(run, ListedRun)}  # a run counts once
+    is_one_study = not groups and len({run.study for run in listed.values()}) == 1
+    for run in listed.values():
         groups.setdefault(run.label if is_one_study else f"{run.label}, {run.study}", []).append(run)
+    return groups
 
 
 def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run]]:

@@ -1,0 +1,92 @@
+"""``fedsim list FOLDER``: a table for each study, and a line for each other run."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Mapping
+from pathlib import Path
+
+from fedsim.core.errors import ConfigError, FedsimError, one_line
+from fedsim.core.repeats import without_numbers
+from fedsim.runs.grouping.stored_study import Contents, StoredStudy, contents_of, plan_statuses
+from fedsim.runs.grouping.study_plan import FINAL, TUNING
+from fedsim.runs.listing.best_so_far import NOT_CHOSEN, best_so_far
+from fedsim.runs.listing.plan_table import plan_table, totals_text
+from fedsim.runs.loading import load_runs, print_warning, without_results
+from fedsim.runs.status import DONE, FAILED, error_of, statuses_of
+
+
+def show_folder(directory: str) -> int:
+    """Print how far the runs in a folder are, and return the exit status."""
+    found = contents_of(Path(directory), print_warning, within_studies=True)
+    statuses = _statuses_in(found)
+    if not (statuses or found.studies):
+        raise ConfigError(f"{directory}: is no group, and there is no run in this folder")
+    blocks = [_study_lines(each) for each in found.studies]
+    if statuses:
+        blocks.insert(0, [*_run_lines(statuses), totals_text(statuses.values()), *_error_lines(statuses)])
+    encoding = sys.stdout.encoding or "utf-8"
+    print("\n\n".join(map("\n".join, blocks)).encode(encoding, "backslashreplace").decode(encoding))
+    return 0
+
+
+def _statuses_in(found: Contents) -> dict[Path, str]:
+    return statuses_of([*found.runs, *(each / name for each in found.sweeps for name in without_results(each))])
+
+
+def _run_lines(statuses: Mapping[Path, str]) -> list[str]:
+    """Return a line for each run. One that has just begun has no summary yet."""
+    described = {path: None for path, each in statuses.items() if each == DONE or (path / "summary.json").exists()}
+    lines = []
+    for run in load_runs(described, unfinished=True):
+        assert run.path is not None
+        try:
+            line = run.describe(statuses[run.path])
+        except (FedsimError, LookupError, TypeError, ValueError, AttributeError):
+            print_warning(f"{run.path}: its summary is missing or cannot be read")
+        else:
+            lines.append(line)
+    return lines + [one_line(f"{path}: {status}") for path, status in statuses.items() if path not in described]
+
+
+def _study_lines(study: StoredStudy) -> list[str]:
+    folder, plan = study.folder, study.plan
+    lines = [one_line(f"{folder}: {'unfinished' if study.notice else 'finished'} study")]
+    if plan is None:
+        everything: dict[Path, str] = {}
+        for stage in (TUNING, FINAL):
+            if (folder / stage).is_dir() and (found := _statuses_in(contents_of(folder / stage, print_warning))):
+                lines.append(f"{stage}: {totals_text(found.values())}")
+                everything |= found
+        return [*lines, "It has no stored plan; run it again to get a row for each method.", *_error_lines(everything)]
+    statuses = plan_statuses(plan, folder)
+    best = best_so_far(plan, folder, statuses)
+    notes = []
+    if pruned := {run for each in plan.methods for run in each.pruned if statuses.get(run) == DONE}:
+        notes.append(f"Done includes {len(pruned)} pruned.")
+    if any(each.unchosen and best[each.label, TUNING] for each in plan.methods):
+        notes.append(f"{NOT_CHOSEN}: not chosen yet; leads in the last validation value.")
+    if any(stage == FINAL for _, stage in best):
+        notes.append("Final: mean of the last values.")
+    lines += [plan_table(plan, statuses, best=best), *_wrapped(" ".join(notes))]
+    return lines + _error_lines({folder / name: status for name, status in statuses.items()})
+
+
+def _error_lines(statuses: Mapping[Path, str]) -> list[str]:
+    """Return each error once. With another seed, one bug occurs at another client and time, so numbers do not count."""
+    alike: dict[str, list[Path]] = {}
+    for path, status in statuses.items():
+        if status == FAILED:
+            alike.setdefault(without_numbers(error_of(path)), []).append(path)
+    lines = []
+    for paths in alike.values():
+        lines += _wrapped(f"{len(paths)} failed: {error_of(paths[0])}")
+        if (log := paths[0] / "run.log").exists():
+            lines.append(one_line(f"  see {log}"))
+    return lines
+
+
+def _wrapped(text: str) -> list[str]:
+    return textwrap.wrap(one_line(text), shutil.get_terminal_size((100, 24)).columns, break_on_hyphens=False)

@@ -1,0 +1,101 @@
+"""The table of a study's runs by method, stage and status."""
+
+from __future__ import annotations
+
+import shutil
+import textwrap
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import zip_longest
+
+from rich.cells import cell_len
+
+from fedsim.core.errors import one_line
+from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
+from fedsim.runs.status import STATUSES
+
+NARROWEST = 10
+"""Labels and values get at least so many characters in a line."""
+
+
+def plan_table(
+    plan: StudyPlan,
+    statuses: Mapping[str, str],
+    columns: Sequence[str] = STATUSES,
+    best: Mapping[tuple[str, str], str] | None = None,
+) -> str:
+    """Return a row for each method and stage, and the totals, for the width of the terminal. No file is read.
+
+    Args:
+        plan: the plan.
+        statuses: any word for each of ``plan.runs``.
+        columns: the statuses that always get a column. The last also counts the runs that have no folder yet, with
+            bounds such as ``2-5`` if a grid may grow.
+        best: the texts of the last column, by label and stage; default: the chosen values.
+    """
+    columns = [*columns[:-1], *sorted(set(statuses.values()) - set(columns)), columns[-1]]
+
+    def counts(runs: Iterable[str], unchosen: int, possible: int) -> list[str]:
+        found = Counter(statuses[run] for run in set(runs))
+        least = found[columns[-1]] + unchosen
+        return [*(str(found[each]) for each in columns[:-1]), f"{least}-{least + possible}" if possible else str(least)]
+
+    rows, case = [["method", "stage", *columns, "best so far"]], ""
+    for label, folds in by_label(plan).items():
+        if folds[0].case != case:
+            case = folds[0].case
+            rows.append([f"{case}:"])
+        name, texts = folds[0].method, best or {(label, TUNING): joined(each.chosen for each in folds)}
+        if tuning := [run for each in folds for run in each.tuning]:
+            cells = counts(tuning, 0, sum(each.possible for each in folds))
+            rows.append([name, TUNING, *cells, texts.get((label, TUNING), "")])
+            name = ""
+        cells = counts((run for each in folds for run in each.final), sum(each.unchosen for each in folds), 0)
+        rows.append([name, FINAL, *cells, texts.get((label, FINAL), "")])
+    unchosen, possible = sum(each.unchosen for each in plan.methods), sum(each.possible for each in plan.methods)
+    rows.append(["total", "", *counts(plan.runs, unchosen, possible), ""])
+    return "\n".join(_lines([list(map(one_line, row)) for row in rows]))
+
+
+def by_label(plan: StudyPlan) -> dict[str, list[MethodPlan]]:
+    """Return the folds of each group."""
+    groups: dict[str, list[MethodPlan]] = {}
+    for each in plan.methods:
+        groups.setdefault(each.label, []).append(each)
+    return groups
+
+
+def joined(texts: Iterable[str]) -> str:
+    """Return the distinct values of some folds."""
+    return "; ".join(dict.fromkeys(filter(None, texts)))
+
+
+def totals_text(statuses: Iterable[str]) -> str:
+    """Return a text such as ``3 runs: 2 done, 1 running``."""
+    found = Counter(statuses)
+    parts = [f"{found[each]} {each}" for each in dict.fromkeys([*STATUSES, *found]) if found[each]]
+    return f"{found.total()} run{'' if found.total() == 1 else 's'}: {', '.join(parts)}"
+
+
+def _lines(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Lay out rows, with line breaks in the first and the last column. A row of one cell is a heading.
+
+    The tables of reports would import matplotlib and pandas, which takes seconds.
+    """
+    widths = [max(map(cell_len, column)) for column in zip(*(row for row in rows if row[1:]), strict=True)]
+    total = shutil.get_terminal_size((100, 24)).columns
+    room = total - sum(widths[1:-1]) - len(widths) - 1
+    longest_word = max(len(word) for row in rows if row[1:] for word in row[-1].split())
+    widths[0] = min(widths[0], max(NARROWEST, room - max(longest_word, NARROWEST)))
+    widths[-1] = max(NARROWEST, room - widths[0])
+    lines = []
+    for row in rows:
+        if len(row) == 1:
+            lines += textwrap.wrap(row[0], total)
+            continue
+        cells = [textwrap.wrap(text, width, break_on_hyphens=False) for text, width in zip(row, widths, strict=True)]
+        for name, stage, *numbers, best in zip_longest(*cells, fillvalue=""):
+            padding = " " * (widths[0] - cell_len(name))
+            counts = " ".join(map(str.rjust, numbers, widths[2:]))
+            lines.append(f"{name}{padding}  {stage:<{widths[1]}} {counts}  {best}".rstrip())
+    return lines
