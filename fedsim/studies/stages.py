@@ -20,6 +20,7 @@ from fedsim.studies.cases import cases_of
 from fedsim.studies.chosen_file import chosen_text
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
+from fedsim.studies.given_file import GivenStudy
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.planner import Planner, chosen_values, final_runs
@@ -57,8 +58,8 @@ class Stages:
         if not line.endswith(tuple(self.plan.findings)):
             print_warning(line)
 
-    def run(self) -> StudyResult:
-        """Make all runs that are not complete, and return the result.
+    def run(self, given: GivenStudy | None = None) -> StudyResult:
+        """Make all runs that are not complete, and return the result. The folder also gets the ``given`` study.
 
         Raises:
             FedsimError: if no method has a complete run, or stopped runs remain.
@@ -81,6 +82,8 @@ class Stages:
         foreseen = self._planner.foresee()
         record.write(self.folder)  # a study that is stopped may have results, too
         self._store(foreseen)
+        if given is not None:
+            given.write(self.folder, makes_runs=not self._is_done(foreseen))
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         self.failed += tuning_runs.failed.values()

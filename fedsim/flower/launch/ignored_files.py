@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
+
+from fedsim.core.git import git
 
 __all__: list[str] = []
 
@@ -53,8 +54,8 @@ class IgnoredFiles:
         above = [folder, *folder.parents]
         top = next((each for each in above if os.path.exists(each / ".git")), above[-1])
         self._folder = folder
-        self._flags = re.IGNORECASE if _git(folder, "config", "--bool", "core.ignoreCase") == "true" else re.NOFLAG
-        self._tracked = set(_git(folder, "ls-files", "-z").split("\0"))
+        self._flags = re.IGNORECASE if git(folder, "config", "--bool", "core.ignoreCase") == "true" else re.NOFLAG
+        self._tracked = set(git(folder, "ls-files", "-z").split("\0"))
         rules: list[_IgnoreRule] = []
         for each in above[above.index(top) :: -1]:
             while (rule := _ignoring(rules, each)) is not None:
@@ -80,8 +81,8 @@ class IgnoredFiles:
         names = [".gitignore"]
         if os.path.exists(folder / ".git"):
             settings = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-            of_user = _git(folder, "config", "--path", "core.excludesFile") or f"{settings}/git/ignore"
-            names[:0] = of_user, _git(folder, "rev-parse", "--git-path", "info/exclude") or ".git/info/exclude"
+            of_user = git(folder, "config", "--path", "core.excludesFile") or f"{settings}/git/ignore"
+            names[:0] = of_user, git(folder, "rev-parse", "--git-path", "info/exclude") or ".git/info/exclude"
         return above + [rule for name in names for rule in self._read(folder / name, folder)]
 
     def _read(self, file: Path, folder: Path) -> list[_IgnoreRule]:
@@ -105,17 +106,3 @@ def _ignoring(rules: list[_IgnoreRule], path: Path) -> _IgnoreRule | None:
     """Return the last rule that matches a path, unless it is a negation."""
     last = next((each for each in reversed(rules) if each.matches(path)), None)
     return last if last is not None and last.ignores else None
-
-
-def _git(folder: Path, *words: str) -> str:
-    """Return the output of a command of Git; empty if it fails, or if Git is not installed."""
-    of_caller = "GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR"
-    environment = {name: value for name, value in os.environ.items() if name not in of_caller}
-    # A repository's settings can name programs that watch its files, or that fetch its missing objects.
-    command = ["git", "-C", str(folder), "-c", "core.fsmonitor=", *words]
-    environment["GIT_ALLOW_PROTOCOL"] = ""
-    try:
-        done = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        return ""
-    return os.fsdecode(done.stdout).removesuffix("\n")
