@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from fedsim.report.brief import Wordings
 from fedsim.report.measures import COSTS, OWN, WORDS
 from fedsim.report.overview import LAST_FIFTH, goal_text, reached_legend
-from fedsim.report.paper import TIED, Outcome, _capital, _cost_name, _seed_counts
+from fedsim.report.paper import Outcome, _capital, _cost_name, _seed_counts, tie_text
 from fedsim.report.result import Report
 from fedsim.report.verdict import _count, _name, _names
 from fedsim.runs.grouping.ranking import Ranking
@@ -95,4 +95,5 @@ def _kind_of_mean(rankings: Sequence[Ranking], cost: str | None) -> str:
 def _signs(rankings: Sequence[Ranking]) -> str:
     """Return the meaning of the marks that the table has."""
     marks = {each.mark(label) for each in rankings for label in each.order}
-    return " ".join(text for mark, text in (("best", "*: best."), ("tied", f"†: {TIED}.")) if mark in marks)
+    texts = {"best": "*: best.", "tied": f"†: next best, and {tie_text(rankings)}."}
+    return " ".join(text for mark, text in texts.items() if mark in marks)

@@ -38,7 +38,7 @@ from fedsim.plots.style import (
 from fedsim.plots.text import literal, wrapped
 from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.overview import LAST_FIFTH
-from fedsim.report.paper import Outcome, _over_seeds, _period
+from fedsim.report.paper import Outcome, _over_seeds, _period, tie_text
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
 from fedsim.runs.reference import is_reference
@@ -189,7 +189,7 @@ def _ratio_key(outcomes: Sequence[Outcome]) -> str:
     parts = [_over_seeds(outcomes, "95 % confidence intervals over")]
     parts.append("bold: best")
     if any(each.tied for each in rankings):
-        parts.append("italic: not significantly worse")
+        parts.append(f"italic: {tie_text(rankings)}")
     if not any(each.is_tested for each in rankings):
         parts.append("no difference is tested")
     if any(each.estimates[label].bound for each in rankings for label in each.order):

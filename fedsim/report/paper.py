@@ -25,8 +25,6 @@ __all__: list[str] = []
 
 _BOLD, _UNDERLINED = "Bold: the best", "Underlined:"
 
-TIED = "next best, and not significantly worse"
-
 _SIGNS = {"best": "*", "tied": "†", "": ""}
 
 
@@ -309,7 +307,14 @@ def _marks_sentence(outcomes: Sequence[Outcome], measure: str) -> str:
         return f"{text}; with one seed, no difference is tested."
     if not any(each.tied for each in rankings):
         return f"{text}."
-    return f"{text}. {_UNDERLINED} {TIED} (t-tests paired by seed, with Holm's correction, at the 5 % level)."
+    tests = "t-tests paired by seed, with Holm's correction, at the 5 % level"
+    return f"{text}. {_UNDERLINED} next best, and {tie_text(rankings)} ({tests})."
+
+
+def tie_text(rankings: Sequence[Ranking]) -> str:
+    """Return what holds for the methods that are marked as tied. Misses of the target may prevent a test."""
+    untested = {label in each.untested for each in rankings for label in each.tied}
+    return " or ".join("not tested" if each else "not significantly worse" for each in sorted(untested))
 
 
 def _capital(text: str) -> str:

@@ -134,12 +134,12 @@ class Ranking:
         """The runners-up that the best method does not beat, as far as marking them agrees with the order.
 
         A noisy method may be undecided although a steady one with a better mean is beaten. It is in ``first``, but not
-        here. Neither is a method that never reaches the target, or that could not be tested.
+        here. Neither is a method that never reaches the target, or that has a single seed.
         """
         sign, tied = -1 if self.larger_is_better else 1, []
         others = [label for label in self.order if label not in self.best and self.reached(label)]
         for label in others:
-            if label not in self.first or label in self.untested:
+            if label not in self.first or min(len(self.samples[each]) for each in (label, self.order[0])) < 2:
                 break
             tied.append(label)
         # With misses or unequal seeds, the printed means may have another order than `order`.

@@ -86,7 +86,7 @@ def _lines(rows: Sequence[Sequence[str]]) -> list[str]:
     total = shutil.get_terminal_size((100, 24)).columns
     room = total - sum(widths[1:-1]) - len(widths) - 1
     longest_word = max(len(word) for row in rows if row[1:] for word in row[-1].split())
-    widths[0] = min(widths[0], max(NARROWEST, room - max(longest_word, NARROWEST)))
+    widths[0] = min(widths[0], max(NARROWEST, room - max(longest_word, len(rows[0][-1]))))
     widths[-1] = max(NARROWEST, room - widths[0])
     lines = []
     for row in rows:
