@@ -447,7 +447,7 @@ def test_unfinished_runs_and_runs_without_evaluations_are_shown_and_in_no_mean(
 
     assert main(["list", str(tmp_path)]) == 0
     lines = {line.partition(":")[0]: line for line in capsys.readouterr().out.splitlines()}
-    assert "unfinished at" in lines[str(stopped)]
+    assert "stopped at" in lines[str(stopped)]
     assert ": finished " in lines[str(never.path)]
 
 

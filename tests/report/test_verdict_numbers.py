@@ -255,7 +255,7 @@ def test_the_values_of_a_setting_are_tested_against_each_other_for_each_method()
         "significantly.",
     ]
     assert brief_ablation(found) == [ablation_verdict(found)[0], "alpha has a significant effect for M."]
-    assert brief_ablation(found[1:3]) == ["With these seeds, the effect of alpha is not significant."]
+    assert brief_ablation(found[1:3]) == ["Where it could be tested, the effect of alpha is not significant."]
     assert (brief_ablation(found[2:3]), brief_ablation([])) == (["The effect of alpha could not be tested."], [""])
     test = stats.ttest_rel(np.log(A), np.log(TWICE))
     of_time, of_metric = ablation_tables(found)

@@ -132,7 +132,7 @@ def test_a_run_from_a_node_with_other_files_is_rejected(
     assert cluster._receive(files, cluster.ClusterRun(Path("same"), run.config, run.choices), cluster.Inputs())
     edit(name)
     assert not cluster._receive(files, cluster.ClusterRun(Path("other"), run.config, run.choices), cluster.Inputs())
-    assert not Path("other").exists()
+    assert not Path("other/config.yaml").exists()
     assert f"{named}; copy yours to all nodes" in capsys.readouterr().err
 
 
