@@ -243,7 +243,7 @@ def test_other_uses_of_the_word_round_are_not_deprecated(recwarn: pytest.Warning
 
     class Comparing(FedAvg):
         def aggregate(self, fed: fedsim.Federation, replies: Any, number: int = 2) -> torch.Tensor:
-            seen.append((fed.round == number, round(number), {"round": number}, fed.round, replies))
+            seen.append((fed.round == number, round(number / 3), {"round": number}, fed.round, replies))
             return super().aggregate(fed, replies)
 
     class Recording(FedAvg):

@@ -6,12 +6,13 @@ from functools import cache, partial
 import pytest
 import torch
 from support import interrupted
-from support.bypassing import ByLoss, Gossiping, Ways, as_of_release, simulate
+from support.bypassing import CLIENTS, ByLoss, Gossiping, Ways, as_of_release, simulate
 
 import fedsim
 from fedsim.communication.attacks import LabelFlip, SignFlip
 from fedsim.communication.compression import TopK
 from fedsim.communication.example_privacy import ExampleNoise
+from fedsim.devices.edge_servers import Edges
 from fedsim.report import make_report
 from fedsim.simulation.bypasses import Bypasses
 from fedsim.simulation.selection import PowerOfChoice
@@ -99,6 +100,67 @@ def test_a_further_upload_passes_the_channel(setting):
 @pytest.mark.parametrize(("way", "is_missed"), [("down", True), ("peer", True), ("server", False)])
 def test_a_codec_for_downloads_misses_what_clients_receive(way, is_missed, caplog):
     assert bool(said(run_of(way, compression=TopK(0.2, direction="down")), caplog)) == is_missed
+
+
+class Single(FedAvg):
+    """Only the first task of the client ``alone`` has no transfers, and only one ``link`` carries messages."""
+
+    calls_aggregator = True
+
+    def __init__(self, link=None, alone=None, own_start=None, size=2):
+        super().__init__(fedsim.LocalSGD(steps=1), "uniform")
+        self.link, self.alone, self.own_start, self.size = link, alone, own_start, size
+
+    def dispatch(self, fed, clients):
+        tasks = []
+        for client in clients.tolist():
+            start = fed.model if client == self.own_start else None
+            tasks += fed.dispatch([client], start=start, transfer=fed.version > 0 or client != self.alone)
+        return tasks
+
+    def aggregate(self, fed, replies):
+        if self.link:
+            fed.send(*self.link, **({"x": torch.ones(self.size)} if self.size else {}))
+        return super().aggregate(fed, replies)
+
+
+@pytest.fixture
+def findings(caplog):
+    def of(strategy, **more):
+        caplog.clear()
+        return " ".join(said(simulate(strategy, 2, **more), caplog))
+
+    return of
+
+
+@pytest.mark.parametrize("client", [0, CLIENTS - 1])
+def test_one_client_cannot_bypass_the_noise(client, findings):
+    found, link = partial(findings, **SETTINGS["server noise"]), (client, fedsim.SERVER)
+    with pytest.raises(fedsim.ConfigError, match=f"client {client} of Single sends tensors"):
+        found(Single(link, alone=client))
+    assert found(Single(link, alone=1)) == found(Single(link, alone=client, size=0)) == "the messages of clients"
+    assert "start models" in found(Single(alone=client, own_start=client))
+    assert not found(Single(alone=client, own_start=1))
+
+
+@pytest.mark.parametrize("client", [0, CLIENTS - 1])
+def test_only_an_attacker_can_bypass_the_attack(client, findings):
+    found = partial(findings, attack=SignFlip(clients=[client]))
+    assert "messages of attackers" in found(Single((client, 1)))
+    assert "transfer=False" in found(Single(alone=client))
+    assert not found(Single((1, client), alone=1))
+
+
+@pytest.mark.parametrize(
+    ("link", "directions"),
+    [((0, fedsim.SERVER), {"up"}), ((1, 0), {"up", "down"}), ((fedsim.SERVER, -2), {"down"}), ((-2, 0), {"down"})],
+)
+def test_one_link_bypasses_the_codecs_of_its_directions(link, directions, findings):
+    for each in ("up", "down"):
+        system = fedsim.System(edges=Edges(count=1))
+        assert bool(findings(Single(link), compression=TopK(0.2, direction=each), system=system)) == (
+            each in directions
+        )
 
 
 class Detour(fedsim.Asynchronous):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +29,9 @@ from fedsim.aggregation.robust import (
 )
 from fedsim.core.vectors import Layout
 from fedsim.data.partitions import Natural
-from fedsim.devices.compute import UniformCompute
+from fedsim.devices.compute import ConstantCompute, UniformCompute
 from fedsim.devices.edge_servers import Edges
-from fedsim.simulation.statistics import RunningStatistics
+from fedsim.simulation.statistics import RunningStatistics, of_widest_holders
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.hierfavg import HierFAVG
@@ -104,6 +105,46 @@ def test_a_negative_variance_does_not_reach_the_model(rule: Mean) -> None:
     mean, variance = RunningStatistics(LAYOUT, rule).update(torch.ones(2), sent, [1 / 3] * 3, 1.0)
     assert mean == pytest.approx(-1)
     assert variance == pytest.approx(2e-3 / 3)
+
+
+class TwoClients(fedsim.Synchronous):
+    """Has no setting ``weighting``, and leaves out client 0."""
+
+    def aggregate(self, fed: Any, replies: Any) -> Tensor:
+        return fed.model
+
+    def dispatch(self, fed: Any, clients: Any) -> list[int]:
+        return fed.dispatch([1, 2])
+
+
+@pytest.mark.parametrize(
+    ("make", "shares"),
+    [
+        (partial(FedAvg, weighting="uniform"), [1 / 3] * 3),
+        (partial(FedAvg, weighting="samples"), [0.1, 0.2, 0.7]),
+        (partial(FedAvg, weighting="uniform", aggregator=Median()), [0, 1, 0]),
+        (partial(FedAvg, weighting="samples", aggregator=Median()), [0, 0, 1]),
+        (partial(FedAvg, weighting="samples", aggregator=NormBound(1e-9)), [0, 0, 1]),
+        (partial(FedBuff, weighting="uniform", buffer_size=3), [1 / 3] * 3),
+        (partial(FedBuff, weighting="samples", buffer_size=3), [0.1, 0.2, 0.7]),
+        (partial(FedBuff, buffer_size=1), [4 / 27, 2 / 9, 1 / 3]),
+        (TwoClients, [0, 2 / 9, 7 / 9]),
+    ],
+)
+def test_statistics_have_the_weights_of_the_updates(make: Any, shares: list[float]) -> None:
+    site = torch.arange(3).repeat_interleave(torch.tensor([14, 28, 98]))
+    x = X + 10 * site[:, None]
+    model = nn.Sequential(nn.BatchNorm1d(3, momentum=1.0), nn.Linear(3, 2))
+    problem = fedsim.Classification(fedsim.Dataset(x, Y, x, Y, 2, train_ids=site), model, Natural(), validation=0)
+    strategy, system = make(fedsim.LocalSGD(batch_size=None)), fedsim.System(ConstantCompute())
+    run = fedsim.simulate(strategy, problem, system=system, stop=fedsim.Stop(rounds=1), clients=3, cohort=3)
+    expected = sum(share * x[site == each].mean(dim=0) for each, share in enumerate(shares))
+    torch.testing.assert_close(run.model["0.running_mean"], expected)
+
+
+def test_the_statistics_of_submodels_are_weighted_among_their_holders() -> None:
+    sent, held = [torch.tensor([4.0]), torch.tensor([8.0])], torch.tensor([True, False])
+    assert of_widest_holders(torch.ones(2), sent, [held, held], [0.125, 0.375]).tolist() == [7, 1]
 
 
 def test_small_shares_add_up_in_bfloat16() -> None:
