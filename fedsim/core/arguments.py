@@ -163,7 +163,7 @@ def own_attributes(part: Any) -> dict[str, Any]:
 def accept(part: Any, names: Iterable[str], calls: Calls) -> None:
     """Store that fedsim, and not the user's program, has given some attributes their present values."""
     attributes = own_attributes(part)
-    for name in attributes.keys() & set(names):
+    for name in sorted(attributes.keys() & set(names)):  # the text is in the hash of a script that has the object
         is_whole = name in calls.ours or name == "jobs"  # a strategy keeps `local` in `jobs`
         calls.left[name] = described(attributes[name], owners=(part,)) if is_whole else _left(name, attributes[name])
     calls.store(part)

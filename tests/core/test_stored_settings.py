@@ -8,10 +8,11 @@ import numpy as np
 import yaml
 from hydra.utils import get_object
 
-from fedsim.core.arguments import settings_of
+from fedsim.core.arguments import Calls, settings_of
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Dirichlet, LabelTable
 from fedsim.optimizers import CosineDecay, Schedule
+from fedsim.strategies.fedbuff import FedBuff
 
 
 def test_the_arguments_of_each_dataclass_are_its_fields():
@@ -40,3 +41,9 @@ def test_the_seed_of_a_partition_is_an_attribute_unless_a_subclass_has_its_own()
     assert ours.seed == own.seed == 1
     ours.seed = own.seed = 2
     assert sizes(ours) == sizes(Dirichlet(seed=2)) != sizes(own) == sizes(Dirichlet(seed=1))
+
+
+def test_the_notes_in_a_part_have_the_same_order_in_every_process():
+    names = list(Calls.of(FedBuff()).left)
+    assert len(names) > 5
+    assert names == sorted(names)
