@@ -1,4 +1,4 @@
-"""The whole wait for a tuned comparison with a user's own CNN and method, beside her own script.
+"""The whole wait for a tuned comparison with a user's own CNN and method, beside a plain script.
 
 Both are whole programs on all cores, see ``tuned_programs.py``. Other programs on the machine spoil this measurement.
 """

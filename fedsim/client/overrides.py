@@ -67,7 +67,7 @@ def override_of_steps(rule: object, base: type) -> Override | None:
 
 
 def has_users_correction(rule: object, base: type) -> bool:
-    """Return whether compiled steps would follow a user's formula, which may differ from her ``direction``."""
+    """Return whether compiled steps would follow a user's formula, which may differ from the ``direction``."""
     return (
         ending_override(rule, ("as_correction", "corrected_by")) is not None and override_of_steps(rule, base) is None
     )

@@ -103,8 +103,8 @@ class FormChoice:
 
     def _better_form(self, trial: _FunctionTrial, given: GivenForm) -> GivenForm | None:
         """Compare the first two forms of a function that has worked in fedsim's."""
-        ours, hers = trial.described(None), trial.described(given)
-        if ours == hers and not given.unaligns:
+        ours, own = trial.described(None), trial.described(given)
+        if ours == own and not given.unaligns:
             return None
         batches = [trial.resized(size, len(given.values)) for size in SIZES]
         in_ours, in_hers = ([each.run(form, is_watched=True) for each in batches] for form in (None, given))
@@ -117,14 +117,14 @@ class FormChoice:
             # A ranking by `x.view(-1, 1) - x` has no pairs for columns either, but then it compares nothing.
             if trial.run(given).is_void and not trial.run(None).is_void:
                 return None
-            warn_once(f"{trial.setting}: would compare all pairs of examples for {ours}, so it gets {hers}, as given")
+            warn_once(f"{trial.setting}: would compare all pairs of examples for {ours}, so it gets {own}, as given")
             self.has_corrected = True
             return given
         if not all(map(_Attempt.agrees, in_ours, in_hers)):
             if given.values:
                 ours += f" with the values 0 to {len(given.values) - 1}"
             self.doubts.append(
-                f"{trial.setting}: gets {ours}, and has another value for {hers}, as they were given; if it is written "
+                f"{trial.setting}: gets {ours}, and has another value for {own}, as they were given; if it is written "
                 "for these, take fedsim.StepProblem"
             )
         return None

@@ -21,7 +21,7 @@ class ThreadUse:
 
     Attributes:
         obstacle: why they cannot; empty if they can.
-        doubt: why they can only if the user states that her code is safe for threads; empty if nothing is in doubt.
+        doubt: why they can only if the user states that the code is safe for threads; empty if nothing is in doubt.
         cost: the cost of an example; None if there is an obstacle.
         draws: whether steps may draw from the global generators.
         reads: whether steps read lazy examples.

@@ -321,7 +321,7 @@ class ProblemContext(StackContext):
 
     @override
     def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
-        # A user's declaration may round otherwise than her `direction`, which runs with clipping or without C follow.
+        # A user's declaration may round otherwise than the `direction`, which runs with clipping or without C follow.
         return self._fedsim_large_steps(x, terms, declare, 0.0) if self.steps_in_c and terms.clip is None else None
 
     @override

@@ -95,7 +95,7 @@ class ThreadedTrainer(Trainer):
         problem: the problem, of which each further thread gets a copy.
         jobs: the local rules, by the names of their jobs.
         threads: the threads.
-        is_thread_safe: whether the user has stated that her code is safe for threads.
+        is_thread_safe: whether the user has stated that the code is safe for threads.
 
     Attributes:
         why_one_thread: why all tasks are trained by the calling thread; empty if they are not.

@@ -1,4 +1,4 @@
-"""An exception in the user's code is reported with her lines, wherever the code runs."""
+"""An exception in the user's code is reported with its lines, wherever the code runs."""
 
 from __future__ import annotations
 

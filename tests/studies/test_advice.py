@@ -19,7 +19,7 @@ def folder(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("file", "forms"), [("multirun.yaml", RERUN), ("tuning.md", "out=, overwrite=True")], ids=["sweep", "her file"]
+    ("file", "forms"), [("multirun.yaml", RERUN), ("tuning.md", "out=, overwrite=True")], ids=["sweep", "own file"]
 )
 def test_errors_of_a_study_name_the_arguments(file, forms):
     Path("out", file).write_text("mine")

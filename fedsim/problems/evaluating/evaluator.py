@@ -47,7 +47,7 @@ class Assistance:
             computes all batches as one share in this process.
         device: the GPU that computes the forward passes; None for the CPU.
         on_gpu: the problem's module on this GPU, from its first use.
-        is_thread_safe: whether the user has stated that her module is safe for threads.
+        is_thread_safe: whether the user has stated that the module is safe for threads.
         copies: for a module, its copies for other threads; None if it must stay on one thread.
         flags: the pool's settings for a GPU.
     """
