@@ -156,7 +156,7 @@ def test_the_first_statement_counts_unless_it_is_a_docstring(head, body):
 @pytest.mark.parametrize(
     "words",
     [
-        "data=table data.path=1.csv data.label=y data.test_fraction=0.? clients=2 cohort=2 partition=iid",
+        "data=table data.path=1.csv data.label=y data.folds=3 data.fold=? clients=2 cohort=2 partition=iid",
         "data=table data.path=?.csv data.label=y clients=2 cohort=2 partition=iid",
         "problem=quadratic problem.dimension=?",
         "problem=quadratic clients=? cohort=1",

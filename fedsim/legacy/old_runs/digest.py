@@ -28,17 +28,20 @@ _LATER_FIELDS = {"as_given", "has_random_transform"}
 
 
 def earlier_hashes(value: Any, present: Digest) -> tuple[str, ...]:
-    """Return the hash with the texts of the imported files, and the one without them that 0.9.0 has added."""
-    digest = _EarlierDigest(present)
-    digest.add(value)
-    return digest.with_files.hexdigest(), digest.without_files.hexdigest()
+    """Return the hash up to 0.8.0, which covers the texts of the imported files, and that of 0.9.0."""
+    latest = first = _EarlierDigest(value, present, has_warmup=True)
+    if latest.has_schedule:
+        first = _EarlierDigest(value, present, has_warmup=False)
+    return first.with_files.hexdigest(), latest.without_files.hexdigest()
 
 
 class _EarlierDigest:
-    def __init__(self, present: Digest) -> None:
+    def __init__(self, value: Any, present: Digest, has_warmup: bool) -> None:
         self.with_files, self.without_files = hashlib.sha256(), hashlib.sha256()
-        self._present = present
+        self.has_schedule = False
+        self._present, self._has_warmup = present, has_warmup
         self._seen: dict[int, tuple[int, Any]] = {}
+        self.add(value)
 
     def add(self, value: Any) -> None:
         if isinstance(value, PLAIN):
@@ -54,7 +57,10 @@ class _EarlierDigest:
             if isinstance(value, ModuleType):
                 self._add_module(value)
             else:
-                self._add_all(*(self._present.array_content(value) or _code_of(value) or _data_of(value)))
+                self.has_schedule |= isinstance(value, Schedule)
+                self._add_all(
+                    *(self._present.array_content(value) or _code_of(value) or _data_of(value, self._has_warmup))
+                )
 
     def _add_module(self, module: ModuleType) -> None:
         files = loaded_files(module.__name__) if is_users(module) else {}
@@ -101,7 +107,7 @@ def _wrapped_members(cls: type) -> Iterator[tuple[str, Any]]:
             yield name, member
 
 
-def _data_of(value: Any) -> tuple[Any, ...]:
+def _data_of(value: Any, has_warmup: bool) -> tuple[Any, ...]:
     if isinstance(value, Mapping):
         return tuple(value.items())
     if isinstance(value, (list, set)):
@@ -112,7 +118,10 @@ def _data_of(value: Any) -> tuple[Any, ...]:
     if is_fedsim(str(type(value).__module__)):
         attributes = {name: each for name, each in attributes.items() if name not in _LATER_FIELDS}
         if isinstance(value, Schedule) and "warmup" in attributes:
-            attributes["_fedsim_warmup"] = attributes["warmup"]
+            if has_warmup or attributes["warmup"]:
+                attributes["_fedsim_warmup"] = attributes["warmup"]
+            else:
+                del attributes["warmup"]
     with contextlib.suppress(Exception):
         return type(value), dict(sorted(attributes.items())) or value.__reduce_ex__(2)[1:3]
     return (type(value),)
