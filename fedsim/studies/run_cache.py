@@ -9,6 +9,7 @@ import hashlib
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from fedsim.runs.provenance.identity import config_sha256
 from fedsim.runs.provenance.ingredients import Change, Difference, Identity, Ingredients, State, warn_of_values
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places
-from fedsim.runs.provenance.stored_files import code_versions, file_hashes, stored_files
+from fedsim.runs.provenance.stored_files import code_versions, file_hashes, stored_files, strategy_hashes
 from fedsim.runs.storage.recompute import home
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING
@@ -134,10 +135,26 @@ class RunCache:
         self._planned = [self.inputs.planned(run.config, run.choices) for run in distinct.values()]
         self.inputs.forget_data()
         self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
-        self._stored = readable_runs(path for stage in (TUNING, FINAL) for path in sorted(folder.glob(f"{stage}/*")))
         self._named_values: set[str] = set()
         self.kept: set[Path] = set()
         """The runs with changed inputs that ``allow_changes`` has let the study use."""
+
+    @cached_property  # on first use, because the study may have to wait for another job
+    def _stored(self) -> dict[Path, Run]:
+        return readable_runs(path for stage in (TUNING, FINAL) for path in sorted(self._folder.glob(f"{stage}/*")))
+
+    def versions(self) -> dict[str, str]:
+        """Return the hash of each input. A key is its name, which may be followed by a tab and how it is read."""
+        found = {}
+        for each in self._planned:
+            found |= {name: version.statements for name, version in each.code.items()}
+            found |= {name: str(each.strategy(name)) for name in strategy_hashes(each.identity, "defining")}
+            reading = _data_settings(each.config)
+            for key, path in each.identity["files"].items():
+                found[f"{path}\t{key} {reading}"] = str(each.files.get(key))
+            if path := each.identity["data_path"]:
+                found[f"{path}\t{reading}"] = str(loaded_sha256(each.identity))
+        return found
 
     def update(self) -> None:
         """Set aside the runs of replaced inputs, bring back those of the present inputs, and say so in one line."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,11 @@ class Stages:
         """The failed final runs, as the study's record has them."""
         self._has_launched = False
 
+    @cached_property
+    def cache(self) -> RunCache:
+        """The inputs of the study, and its stored runs."""
+        return RunCache(self.plan, self.folder, self.allow_changes)
+
     def _warn(self, line: str) -> None:
         line = with_python_forms(line, OF_COMPARE)
         if line not in self.warnings:
@@ -74,7 +80,7 @@ class Stages:
         study, caveats = with_marks(self.study, record)
         for line in (*self.plan.warnings, *caveats):
             self._warn(line)
-        cache = RunCache(self.plan, self.folder, self.allow_changes)
+        cache = self.cache
         cache.update()
         tuning_runs = StageRuns(self.plan, self.folder / TUNING, self._launch_tuning, self._warn, cache)
         final = StageRuns(self.plan, self.folder / FINAL, self.launch, self._warn, cache)
