@@ -52,6 +52,7 @@ flags
   -j, --jobs N          runs of a sweep at a time; default one per core
   --allow-changes       continue stopped runs of a sweep although code or versions have changed since
   --redo                repeat the runs of a sweep whose files you have edited since
+  --dry-run             say which runs a sweep would make, and change nothing
   --cfg job             print the composed configuration and stop
   -sc install=bash      print the tab completion script: eval "$(fedsim -sc install=bash)"
 """

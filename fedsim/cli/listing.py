@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
-import textwrap
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -12,8 +10,8 @@ from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.repeats import without_numbers
 from fedsim.runs.grouping.stored_study import Contents, StoredStudy, contents_of, plan_statuses
 from fedsim.runs.grouping.study_plan import FINAL, TUNING
-from fedsim.runs.listing.best_so_far import NOT_CHOSEN, best_so_far
-from fedsim.runs.listing.plan_table import plan_table, totals_text
+from fedsim.runs.listing.best_so_far import best_so_far, legend
+from fedsim.runs.listing.plan_table import plan_table, totals_text, wrapped
 from fedsim.runs.loading import load_runs, print_warning, without_results
 from fedsim.runs.status import DONE, FAILED, error_of, statuses_of
 
@@ -62,15 +60,8 @@ def _study_lines(study: StoredStudy) -> list[str]:
                 everything |= found
         return [*lines, "It has no stored plan; run it again to get a row for each method.", *_error_lines(everything)]
     statuses = plan_statuses(plan, folder)
-    best = best_so_far(plan, folder, statuses)
-    notes = []
-    if pruned := {run for each in plan.methods for run in each.pruned if statuses.get(run) == DONE}:
-        notes.append(f"Done includes {len(pruned)} pruned.")
-    if any(each.unchosen and best[each.label, TUNING] for each in plan.methods):
-        notes.append(f"{NOT_CHOSEN}: not chosen yet; leads in the last validation value.")
-    if any(stage == FINAL for _, stage in best):
-        notes.append("Final: mean of the last values.")
-    lines += [plan_table(plan, statuses, best=best), *_wrapped(" ".join(notes))]
+    best = best_so_far(plan, folder.joinpath, statuses)
+    lines += [plan_table(plan, statuses, best), *legend(plan, statuses, best)]
     return lines + _error_lines({folder / name: status for name, status in statuses.items()})
 
 
@@ -82,11 +73,7 @@ def _error_lines(statuses: Mapping[Path, str]) -> list[str]:
             alike.setdefault(without_numbers(error_of(path)), []).append(path)
     lines = []
     for paths in alike.values():
-        lines += _wrapped(f"{len(paths)} failed: {error_of(paths[0])}")
+        lines += wrapped(f"{len(paths)} failed: {error_of(paths[0])}")
         if (log := paths[0] / "run.log").exists():
             lines.append(one_line(f"  see {log}"))
     return lines
-
-
-def _wrapped(text: str) -> list[str]:
-    return textwrap.wrap(one_line(text), shutil.get_terminal_size((100, 24)).columns, break_on_hyphens=False)

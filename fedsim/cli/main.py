@@ -317,7 +317,7 @@ def _add_run_and_resume(commands: argparse._SubParsersAction[_Parser]) -> None:
     run = commands.add_parser(
         "run", help="run one configuration, or a sweep with -m", add_help=False, allow_abbrev=False
     )
-    for flags in (("-h", "--help"), ("-m", "--multirun"), ("--allow-changes",), ("--redo",)):
+    for flags in (("-h", "--help"), ("-m", "--multirun"), ("--allow-changes",), ("--redo",), ("--dry-run",)):
         run.add_argument(*flags, action="store_true")
     run.add_argument("-j", "--jobs")
     run.add_argument("--cfg", nargs="?", const="")
@@ -360,6 +360,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare.add_argument("--address", metavar="HOST:PORT", help="spread the runs over this Ray cluster; auto finds one")
     compare.add_argument("--trust", action="store_true", help="run the code that the study names, such as a strategy")
     compare.add_argument("--allow-changes", action="store_true", help="continue runs although code has changed")
+    compare.add_argument("--dry-run", action="store_true", help="say which runs would be made, and change nothing")
     compare.add_argument("--format", help="print all tables instead of the verdict, as for fedsim report")
     compare.add_argument("--table", action="store_true", help=TABLE_HELP)
     compare.add_argument("-v", "--verbose", action="store_true", help="print a line per run, and the chosen values")

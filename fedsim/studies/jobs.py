@@ -1,6 +1,6 @@
 """Keeps jobs that have read different versions of a file from working on one study at the same time.
 
-Each job locks a file with its hashes. It waits only for the jobs that were there before it, so the latest one ends last.
+Each job locks a file with its hashes. It waits only for earlier jobs, so the latest one ends last.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def other_versions(folder: Path, versions: Mapping[str, str]) -> dict[Path, set[
 def waiting_text(folder: Path, others: Mapping[Path, set[str]]) -> str:
     """Return the line about some :func:`other_versions`."""
     names = ", ".join(sorted(set().union(*others.values())))
-    return f"{folder}: an earlier job is using another version of {names}; this one waits until that job ends or is stopped"
+    return f"{folder}: an earlier job is using another version of {names}; this one waits until that job has ended"
 
 
 @contextlib.contextmanager
@@ -75,7 +75,7 @@ def taking_turns(folder: Path, versions: Mapping[str, str]) -> Iterator[None]:
                 own = folder / f"{PREFIX}-{secrets.token_hex(8)}"
                 file = stack.enter_context(_locked(own))
                 stack.callback(own.unlink, missing_ok=True)
-                print(json.dumps(versions), file=file, flush=True)
+                os.write(file.fileno(), json.dumps(versions).encode())
                 for path in folder.glob(f"{PREFIX}-*"):
                     if not _is_alive(path):  # that of a killed job
                         path.unlink(missing_ok=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from fedsim.configuration.assemble import Assembly
@@ -21,11 +21,26 @@ from fedsim.sweeps.naming import member_key
 
 def continue_shorter(runs: Sequence[PlannedRun], paths: Mapping[str, Path], folder: Path) -> list[PlannedRun]:
     """Copy shorter runs to the ``paths`` of the runs that can continue them, and return the runs to launch."""
+    continued = {}
+    for run, source in shorter_runs(runs, paths, folder):
+        with contextlib.suppress(OSError):  # then the run starts anew
+            if source != paths[run.name]:
+                _copy_as_stopped(source, paths[run.name])
+            continued[run.name] = run
+    if continued:
+        print_warning(f"{folder.name}: {len(continued)} of {len(runs)} runs continue from a smaller budget")
+    return [continued.get(run.name, run) for run in runs]
+
+
+def shorter_runs(
+    runs: Sequence[PlannedRun], paths: Mapping[str, Path], folder: Path
+) -> Iterator[tuple[PlannedRun, Path]]:
+    """Yield each run that can continue a shorter one, as it is then launched, and the folder of that one."""
     kept = sorted({each.parents[1] for each in folder.glob("[!.]*/checkpoint/checkpoint-*")})
     stored = {each.path: each for each in load_all(kept, lambda _: None, unfinished=True)}
     # The copy of a run that the study still needs would be taken for that run.
     sources = [each for path, each in stored.items() if path not in paths.values() and not pause_status(path)]
-    checks, continued = RunChecks(), {}
+    checks = RunChecks()
     for run in runs:
         path = paths[run.name]
         if run.config["overwrite"] or (path.exists() and path not in stored):
@@ -39,14 +54,9 @@ def continue_shorter(runs: Sequence[PlannedRun], paths: Mapping[str, Path], fold
             assembly = Assembly({**config, "out": None}, run.choices)
             with contextlib.suppress(FedsimError, OSError):  # with other code or data, the run starts anew
                 if next_action(assembly, source.path, False, checks.data_of(assembly)) is Action.RESUME:
-                    if source.path != path:
-                        _copy_as_stopped(source.path, path)
                     overrides = [*run.overrides, "checkpoint.keep_final=true"]
-                    continued[run.name] = run._replace(overrides=overrides, config=config)
+                    yield run._replace(overrides=overrides, config=config), source.path
                     break
-    if continued:
-        print_warning(f"{folder.name}: {len(continued)} of {len(runs)} runs continue from a smaller budget")
-    return [continued.get(run.name, run) for run in runs]
 
 
 def _is_start_of(run: PlannedRun, stored: Run, budget: str) -> bool:

@@ -16,7 +16,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from fedsim.runs import Run
+from fedsim.runs import Run, load
 from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.identity import config_sha256
@@ -30,7 +30,16 @@ from fedsim.studies.result import FINAL, TUNING
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.inputs import DATA_KEYS, Inputs, Planned
 from fedsim.sweeps.naming import existing_names, member_key
-from fedsim.sweeps.outdated import announce, bring_back, earlier_runs, is_written, readable_runs, set_aside
+from fedsim.sweeps.outdated import (
+    OUTDATED,
+    announce,
+    bring_back,
+    describe,
+    earlier_runs,
+    is_written,
+    readable_runs,
+    set_aside,
+)
 
 __all__: list[str] = []
 
@@ -145,7 +154,7 @@ class RunCache:
 
     def versions(self) -> dict[str, str]:
         """Return the hash of each input. A key is its name, which may be followed by a tab and how it is read."""
-        found = {}
+        found: dict[str, str] = {}
         for each in self._planned:
             found |= {name: version.statements for name, version in each.code.items()}
             found |= {name: str(each.strategy(name)) for name in strategy_hashes(each.identity, "defining")}
@@ -182,13 +191,31 @@ class RunCache:
     def _exchange(self, outdated: Mapping[Path, Sequence[str]]) -> None:
         outdated = {path: names for path, names in outdated.items() if not is_written(path)}
         lost = Counter(map(self._settings_in, outdated))
-        set_aside(outdated, self._folder)
+        self._set_aside(outdated)
         self._stored = {path: run for path, run in self._stored.items() if path not in outdated}
         returned = [] if self._rerun else [path for stage in (TUNING, FINAL) for path in self._bring_back(stage)]
+        repeated = lost - Counter(map(self._settings_in, returned))
+        self._announce(outdated, returned, repeated.total())
+
+    def location(self, path: Path) -> Path | None:
+        """Return where the files of a run's folder are now; None if it will be empty. See :class:`DryCache`."""
+        return path
+
+    def _set_aside(self, outdated: Mapping[Path, Sequence[str]]) -> None:
+        set_aside(outdated, self._folder)
+
+    def _move_back(self, earlier: Path, path: Path) -> None:
+        bring_back(earlier, path)
+        self._stored |= readable_runs([path])
+
+    def _announce(self, outdated: Mapping[Path, Sequence[str]], returned: Sequence[Path], repeated: int) -> None:
         for folder in {path.parent for path in (*outdated, *returned)}:
             Index(folder, []).write()
-        repeated = lost - Counter(map(self._settings_in, returned))
-        announce(self._folder, outdated, len(returned), repeated.total())
+        announce(self._folder, outdated, len(returned), repeated)
+
+    def _is_taken(self, path: Path) -> bool:
+        location = self.location(path)
+        return location is not None and location.exists()
 
     def _settings_in(self, path: Path) -> tuple[Path, str]:
         """Return the stage of a stored run, and its :func:`_settings_key`."""
@@ -202,10 +229,9 @@ class RunCache:
         for run in filter(self._has_present_inputs, earlier):
             assert run.path is not None
             path = folder / run.path.name
-            if _stored_key(run) not in keys and not path.exists():
+            if _stored_key(run) not in keys and not self._is_taken(path):
                 keys.add(_stored_key(run))
-                bring_back(run.path, path)
-                self._stored |= readable_runs([path])
+                self._move_back(run.path, path)
                 returned.append(path)
         return [path for path in returned if path in self._stored]
 
@@ -220,7 +246,7 @@ class RunCache:
         paths, outdated, values = [], dict[Path, list[str]](), dict[str, Change]()
         for run in runs:
             alike = by_settings.get((folder, _settings_key(run.config, run.choices)), [])
-            if name := older.get(member_key(run.config, run.choices)):
+            if (name := older.get(member_key(run.config, run.choices))) and self._is_taken(folder / name):
                 alike = [folder / name, *alike]
             changes = {path: self._changes(run, path) for path in alike if self._has_places_of(run, path)}
             if same := [path for path, names in changes.items() if not names]:
@@ -265,3 +291,39 @@ class RunCache:
             name = f"{name.rpartition('_')[0]}_{hashlib.sha256(key.encode()).hexdigest()[:10]}"
         paths = (folder / (f"{name}~{number}" if number > 1 else name) for number in count(1))
         return next(each for each in paths if each not in taken)
+
+
+class DryCache(RunCache):
+    """Makes the same decisions, but only notes its moves."""
+
+    def __init__(self, plan: Plan, folder: Path, allow_changes: bool) -> None:
+        super().__init__(plan, folder, allow_changes)
+        self.moved: dict[Path, Path | None] = {}
+        """The :meth:`location` of each folder that would lose or get a run."""
+        self._edits: dict[tuple[Path, str], Sequence[str]] = {}
+
+    def edits_of(self, run: PlannedRun, stage: Path) -> Sequence[str]:
+        """Return the changed inputs for which a stored run with the same settings would be set aside."""
+        return self._edits.get((stage, _settings_key(run.config, run.choices)), ())
+
+    def final_runs(self) -> dict[Path, Run]:
+        """Return the stored runs that the final stage would have."""
+        return {path: run for path, run in self._stored.items() if path.parent.name == FINAL}
+
+    @override
+    def location(self, path: Path) -> Path | None:
+        return self.moved.get(path, path)
+
+    @override
+    def _set_aside(self, outdated: Mapping[Path, Sequence[str]]) -> None:
+        self.moved |= dict.fromkeys(outdated)
+        self._edits |= {self._settings_in(path): names for path, names in outdated.items()}
+
+    @override
+    def _move_back(self, earlier: Path, path: Path) -> None:
+        self.moved[path], self._stored[path] = earlier, load(earlier)
+
+    @override
+    def _announce(self, outdated: Mapping[Path, Sequence[str]], returned: Sequence[Path], repeated: int) -> None:
+        if outdated:
+            print_warning(f"{describe(outdated)}, and would move to {self._folder / OUTDATED}")

@@ -12,7 +12,7 @@ from fedsim.runs.grouping.study_plan import result_stamp
 from fedsim.runs.loading import Warn
 from fedsim.runs.pause_marks import PRUNED, mark_pause
 from fedsim.runs.storage.pause import Pause
-from fedsim.studies.launch import complete_runs, folders_of
+from fedsim.studies.launch import complete_runs
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.run_cache import RunCache
 from fedsim.sweeps.outdated import describe
@@ -68,7 +68,8 @@ class StageRuns:
         kept = [each for each in placed.values() if each.name in self._launched or not each.config["overwrite"]]
         if pause is None:
             found = {name: run for name, run in self._results.items() if run.finished}
-            found |= complete_runs([each for each in kept if each.name not in found], self.folder)
+            paths = self._locations([each for each in kept if each.name not in found])
+            found |= {name: load(path) for name, path in paths.items() if is_complete(path)}
         else:
             found = self._at(pause, kept)
         return {name: found[each.name] for name, each in placed.items() if each.name in found}
@@ -80,6 +81,10 @@ class StageRuns:
                 self._placed[run.name] = run._replace(name=path.name, has_folder=True)
                 if run.config["overwrite"] and (stamp := result_stamp(path)):
                     self.replaced.setdefault(f"{self.folder.name}/{path.name}", stamp)
+
+    def placed(self) -> dict[Path, PlannedRun]:
+        """Return the runs that have a folder, by this folder."""
+        return {self.folder / each.name: each for each in self._placed.values()}
 
     def path_of(self, run: PlannedRun) -> Path:
         """Return the folder of a run that this object has been given."""
@@ -137,9 +142,12 @@ class StageRuns:
         waiting = [each for each in distinct.values() if each.name not in self.failed]
         return [_continued(each) if each.name in self._launched else each for each in waiting]
 
+    def _locations(self, runs: Sequence[PlannedRun]) -> dict[str, Path]:
+        return {each.name: path for each in runs if (path := self._cache.location(self.folder / each.name))}
+
     def _at(self, pause: Pause, runs: Sequence[PlannedRun]) -> dict[str, Run]:
         reached = {}
-        for name, path in folders_of(runs, self.folder).items():
+        for name, path in self._locations(runs).items():
             try:
                 if (run := pause.cut(load(path))) is not None:
                     reached[name] = run

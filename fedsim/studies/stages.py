@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
 from fedsim.report.choice import NO_VALUES, values_text
@@ -15,6 +15,7 @@ from fedsim.report.making import report_of_cases
 from fedsim.runs import Run, is_complete, print_warning
 from fedsim.runs.grouping.stored_study import plan_statuses
 from fedsim.runs.grouping.study_plan import StudyPlan
+from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.runs.status import DONE
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.cases import cases_of
@@ -29,9 +30,19 @@ from fedsim.studies.result import FINAL, TUNING, StudyResult
 from fedsim.studies.run_cache import RunCache
 from fedsim.studies.stage_runs import Launcher as Launcher
 from fedsim.studies.stage_runs import StageRuns
-from fedsim.studies.study import in_fold
+from fedsim.studies.study import Study, in_fold
 from fedsim.studies.tuning import Tuning
 from fedsim.sweeps.stops import Stop, StoppedError
+
+
+class Beginning(NamedTuple):
+    """A study with its marks, the record of its folder, the caveats of its report, and its two stages."""
+
+    study: Study
+    record: StudyRecord
+    caveats: Sequence[str]
+    tuning: StageRuns
+    final: StageRuns
 
 
 class Stages:
@@ -64,12 +75,8 @@ class Stages:
         if not line.endswith(tuple(self.plan.findings)):
             print_warning(line)
 
-    def run(self, given: GivenStudy | None = None) -> StudyResult:
-        """Make all runs that are not complete, and return the result. The folder also gets the ``given`` study.
-
-        Raises:
-            FedsimError: if no method has a complete run, or stopped runs remain.
-        """
+    def begin(self) -> Beginning:
+        """Prepare the stages and :attr:`planner`. Only the cache may change the folder."""
         by = default_criterion(self.study, self.folder, self.plan.rerun)
         self.study = with_criterion(self.study, by)
         record = first_plan(self.study, self.folder, self.plan.rerun)
@@ -84,8 +91,17 @@ class Stages:
         cache.update()
         tuning_runs = StageRuns(self.plan, self.folder / TUNING, self._launch_tuning, self._warn, cache)
         final = StageRuns(self.plan, self.folder / FINAL, self.launch, self._warn, cache)
-        self._planner = Planner(self.plan, study, tuning_runs, final, caveats)
-        foreseen = self._planner.foresee()
+        self.planner = Planner(self.plan, study, tuning_runs, final, caveats)
+        return Beginning(study, record, caveats, tuning_runs, final)
+
+    def run(self, given: GivenStudy | None = None) -> StudyResult:
+        """Make all runs that are not complete, and return the result. The folder also gets the ``given`` study.
+
+        Raises:
+            FedsimError: if no method has a complete run, or stopped runs remain.
+        """
+        study, record, caveats, tuning_runs, final = self.begin()
+        foreseen = self.planner.foresee()
         record.write(self.folder)  # a study that is stopped may have results, too
         self._store(foreseen)
         if given is not None:
@@ -93,7 +109,7 @@ class Stages:
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         self.failed += tuning_runs.failed.values()
-        chosen, decided = chosen_values(self.plan, choices), self._planner.after(tuning, choices)
+        chosen, decided = chosen_values(self.plan, choices), self.planner.after(tuning, choices)
         self._store(decided)
         groups = self._final_runs(chosen, final, tuning_runs.left)
         if not groups:
@@ -127,7 +143,7 @@ class Stages:
     def _launch_tuning(self, runs: Sequence[PlannedRun], folder: Path, *arguments: Any, **options: Any) -> None:
         """Launch a step of the tuning. The plan first gets the decisions that have led to it."""
         if self._has_launched and (self.plan.rerun or not all(is_complete(folder / each.name) for each in runs)):
-            self._store(self._planner.foresee())
+            self._store(self.planner.foresee())
         self._has_launched = True
         self.launch(runs, folder, *arguments, **options)
 

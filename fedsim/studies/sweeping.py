@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal, overload
 
-from fedsim.core.checks import check_optional_int
+from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
 from fedsim.report.run_metrics import how_diverged
@@ -16,18 +16,24 @@ from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.launch import without_main_script
 from fedsim.studies.values import plain, value_text
-from fedsim.sweeps.command import run_sweep
+from fedsim.sweeps.command import dry_sweep, run_sweep
+from fedsim.sweeps.forecast import Forecast
 from fedsim.tables import RunList
 
 
+@overload
+def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[True], **more: Any) -> Forecast: ...
+@overload
+def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[False] = False, **more: Any) -> RunList: ...
 @one_version()
 def sweep(
     *settings: str | Mapping[str, Any],
     jobs: int | None = None,
     allow_changes: bool = False,
     redo: bool = False,
+    dry_run: bool = False,
     **more: Any,
-) -> RunList:
+) -> RunList | Forecast:
     """Run all combinations of some settings in parallel processes, and return the complete runs, with their tables.
 
     Runs that are complete in the folder ``out`` are kept, and stopped ones continue. Failed runs are named in a
@@ -41,6 +47,7 @@ def sweep(
         jobs: number of runs at a time; default: one per core.
         allow_changes: continue stopped runs although code or versions have changed.
         redo: set aside the runs for which your code or a file such as a partition has changed, and make them again.
+        dry_run: check the settings, print which runs would be made and why, and return this. Nothing is changed.
         more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
 
     Raises:
@@ -57,6 +64,8 @@ def sweep(
             words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
         verbose = not in_notebook()  # there, a line for each run would push the progress bar out of view
         jobs = check_optional_int("jobs", jobs, minimum=1)
+        if check_bool("dry_run", dry_run):
+            return dry_sweep(words, jobs, allow_changes, redo)
         folder, outcomes, *_ = run_sweep(words, jobs, allow_changes, verbose, redo)
     if not outcomes:
         return RunList(load_all([folder]))

@@ -159,12 +159,12 @@ def test_a_damaged_plan_is_named_and_the_study_replaces_it(start, capsys):
     assert start() == 3
 
 
-def test_the_table_takes_any_statuses_adds_up_folds_and_fits_a_terminal(monkeypatch):
+def test_the_table_adds_up_folds_and_fits_a_terminal(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     name = "[red]\x1b " + "long " * 20
     folds = [MethodPlan("M", name, "Skewed", trials={"lr=1": [run]}, possible=2, unchosen=3) for run in "ab"]
-    lines = plan_table(StudyPlan(folds), {"a": "reused", "b": "new"}, ["reused", "new"]).splitlines()
-    assert (lines[1], lines[-1].split()) == ("Skewed:", ["total", "1", "7-11"])
+    lines = plan_table(StudyPlan(folds), {"a": "done", "b": "waiting"}, {}).splitlines()
+    assert (lines[1], lines[-1].split()) == ("Skewed:", ["total", "1", "0", "0", "0", "7-11"])
     assert lines[2].startswith(r"[red]\x1b long")
     assert max(map(len, lines)) <= 80
 

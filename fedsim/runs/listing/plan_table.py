@@ -12,7 +12,7 @@ from rich.cells import cell_len
 
 from fedsim.core.errors import one_line
 from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
-from fedsim.runs.status import STATUSES
+from fedsim.runs.status import STATUSES, WAITING
 
 NARROWEST = 10
 """Labels and values get at least so many characters in a line."""
@@ -21,40 +21,53 @@ NARROWEST = 10
 def plan_table(
     plan: StudyPlan,
     statuses: Mapping[str, str],
-    columns: Sequence[str] = STATUSES,
-    best: Mapping[tuple[str, str], str] | None = None,
+    best: Mapping[tuple[str, str], str],
+    uncertain: Mapping[str, int] | None = None,
+    last_stage: str = FINAL,
 ) -> str:
     """Return a row for each method and stage, and the totals, for the width of the terminal. No file is read.
 
+    The waiting runs include those that have no folder yet, with bounds such as ``2-5`` if a grid may grow.
+
     Args:
         plan: the plan.
-        statuses: any word for each of ``plan.runs``.
-        columns: the statuses that always get a column. The last also counts the runs that have no folder yet, with
-            bounds such as ``2-5`` if a grid may grow.
-        best: the texts of the last column, by label and stage; default: the chosen values.
+        statuses: that of each of ``plan.runs``.
+        best: the texts of the last column, by label and stage.
+        uncertain: how many of the unchosen runs may not have to be made, by label.
+        last_stage: the name of the stage with the final runs.
     """
-    columns = [*columns[:-1], *sorted(set(statuses.values()) - set(columns)), columns[-1]]
+    columns = [*STATUSES[:-1], *sorted(set(statuses.values()) - set(STATUSES)), WAITING]
+    fewer = Counter(uncertain)
 
-    def counts(runs: Iterable[str], unchosen: int, possible: int) -> list[str]:
+    def counts(runs: Iterable[str], least: int, most: int) -> list[str]:
         found = Counter(statuses[run] for run in set(runs))
-        least = found[columns[-1]] + unchosen
-        return [*(str(found[each]) for each in columns[:-1]), f"{least}-{least + possible}" if possible else str(least)]
+        return [*(str(found[each]) for each in columns[:-1]), bounds(found[WAITING] + least, found[WAITING] + most)]
 
     rows, case = [["method", "stage", *columns, "best so far"]], ""
     for label, folds in by_label(plan).items():
         if folds[0].case != case:
             case = folds[0].case
             rows.append([f"{case}:"])
-        name, texts = folds[0].method, best or {(label, TUNING): joined(each.chosen for each in folds)}
+        name, unchosen = folds[0].method, sum(each.unchosen for each in folds)
         if tuning := [run for each in folds for run in each.tuning]:
             cells = counts(tuning, 0, sum(each.possible for each in folds))
-            rows.append([name, TUNING, *cells, texts.get((label, TUNING), "")])
+            rows.append([name, TUNING, *cells, best.get((label, TUNING), "")])
             name = ""
-        cells = counts((run for each in folds for run in each.final), sum(each.unchosen for each in folds), 0)
-        rows.append([name, FINAL, *cells, texts.get((label, FINAL), "")])
+        cells = counts((run for each in folds for run in each.final), unchosen - fewer[label], unchosen)
+        rows.append([name, last_stage, *cells, best.get((label, FINAL), "")])
     unchosen, possible = sum(each.unchosen for each in plan.methods), sum(each.possible for each in plan.methods)
-    rows.append(["total", "", *counts(plan.runs, unchosen, possible), ""])
+    rows.append(["total", "", *counts(plan.runs, unchosen - fewer.total(), unchosen + possible), ""])
     return "\n".join(_lines([list(map(one_line, row)) for row in rows]))
+
+
+def bounds(least: int, most: int) -> str:
+    """Return a text such as ``2-5``, or one number."""
+    return str(least) if least == most else f"{least}-{most}"
+
+
+def wrapped(text: str) -> list[str]:
+    """Return a text as lines of the terminal."""
+    return textwrap.wrap(one_line(text), shutil.get_terminal_size((100, 24)).columns, break_on_hyphens=False)
 
 
 def by_label(plan: StudyPlan) -> dict[str, list[MethodPlan]]:

@@ -150,7 +150,8 @@ class Difference:
         """The numbers in the user's modules that differ although no code was edited, by variable."""
         if self.edits:
             return {}
-        before, now, found = entry_of(self._old.identity, VALUES), entry_of(self._new.identity, VALUES), {}
+        before, now = entry_of(self._old.identity, VALUES), entry_of(self._new.identity, VALUES)
+        found: dict[str, Change] = {}
         for file in sorted(before.keys() & now.keys()):
             old, new = entry_of(before, file), entry_of(now, file)
             found |= {name: Change(old.get(name, "unset"), new.get(name, "unset")) for name in {**old, **new}}

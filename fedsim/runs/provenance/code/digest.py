@@ -188,7 +188,7 @@ def _content(value: Any) -> tuple[Any, ...]:
     """Return the content of an object that is neither code nor an array."""
     kind = type(value)
     if kind in (list, memoryview) or isinstance(value, MappingView):
-        return (tuple(value),)  # type: ignore[arg-type]
+        return (tuple(value),)
     if isinstance(value, (Mapping, set, frozenset)):
         items = value.items() if isinstance(value, Mapping) else sorted(value, key=repr)
         factory = value.default_factory if isinstance(value, defaultdict) else None
@@ -209,6 +209,7 @@ def _content(value: Any) -> tuple[Any, ...]:
 def _reduced(value: Any) -> tuple[Any, ...]:
     """Return what a pickle has of an object, and thus what the process of a run gets."""
     kind = type(value)
+    reduced: Any
     try:
         reduced = copyreg.dispatch_table[kind](value) if kind in copyreg.dispatch_table else value.__reduce_ex__(4)
     except Exception:  # it may raise anything; an object that cannot be sent is rejected later

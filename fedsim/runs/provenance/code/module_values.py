@@ -60,7 +60,7 @@ def imported_numbers() -> dict[str, dict[str, str]]:
 
 
 def _numbers_in(module: ModuleType) -> dict[str, str]:
-    numbers = {}
+    numbers: dict[str, str] = {}
     for name, variable in list(vars(module).items()):
         values = _values(module.__name__, {name: variable})
         found = {path: _short(each) for path, each in values if not _has_text(each)}  # a text may be a password

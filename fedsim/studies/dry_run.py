@@ -1,0 +1,90 @@
+"""``fedsim compare --dry-run``: lets the stages plan a study with a cache that moves nothing, and starts no run."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from fedsim.configuration.assemble import Assembly
+from fedsim.runs import print_warning
+from fedsim.runs.grouping.study_plan import StudyPlan
+from fedsim.runs.listing.best_so_far import best_so_far, legend
+from fedsim.runs.listing.plan_table import by_label, plan_table
+from fedsim.runs.pause_marks import pause_status
+from fedsim.runs.status import DONE, statuses_of
+from fedsim.studies.cluster import ClusterLaunch
+from fedsim.studies.jobs import job_versions, other_versions, waiting_text
+from fedsim.studies.longer import shorter_runs
+from fedsim.studies.plan import Plan
+from fedsim.studies.run_cache import DryCache
+from fedsim.studies.stage_runs import Launcher, StageRuns
+from fedsim.studies.stages import Stages
+from fedsim.sweeps.checks import RunChecks, print_alike_once
+from fedsim.sweeps.forecast import CONTINUE, REUSE, START, Forecast, Intent, after_edits, intent_of, unused_folder
+from fedsim.sweeps.members import Action, MemberRunner
+
+__all__: list[str] = []
+
+
+def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool) -> Forecast:
+    """Print and return what a study would do.
+
+    Raises:
+        ConfigError: if the study would refuse to continue one of its runs.
+    """
+    folder = given_folder or unused_folder()
+    stages = Stages(plan, folder, launch, allow_changes)
+    stages.cache = cache = DryCache(plan, folder, allow_changes)
+    if others := other_versions(folder, job_versions(cache.versions())):
+        print_warning(waiting_text(folder, others))
+    begun = stages.begin()
+    foreseen = stages.planner.foresee()
+    pruned = {folder / run for each in foreseen.methods for run in each.pruned}
+    found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, stages, cache, pruned))
+    intents = {name: found[folder / name] for name in foreseen.runs}
+    statuses = {name: each.status for name, each in intents.items()}
+    best = best_so_far(foreseen, lambda name: cache.location(folder / name) or folder / name, statuses)
+    uncertain = _may_be_stored(foreseen, plan, cache, found)
+    table = [plan_table(foreseen, statuses, best, uncertain), *legend(foreseen, statuses, best)]
+    unchosen = sum(each.unchosen for each in foreseen.methods)
+    undecided = unchosen - sum(uncertain.values()), unchosen + sum(each.possible for each in foreseen.methods)
+    forecast = Forecast(given_folder, intents, undecided, "\n".join(table))
+    forecast.print()
+    return forecast
+
+
+def _intents(
+    stage: StageRuns, stages: Stages, cache: DryCache, pruned: Collection[Path]
+) -> Iterator[tuple[Path, Intent]]:
+    """Yield the intent for each run of a stage, by the checks of its launcher."""
+    on_cluster, runs = isinstance(stages.launch, ClusterLaunch), stage.placed()
+    runner = MemberRunner(stages.allow_changes or on_cluster, offers_redo=False)
+    checks, doubts, longer = RunChecks(), list[str](), set()
+    if not on_cluster:
+        paths = {path.name: path for path in runs}
+        longer = {run.name for run, _ in shorter_runs([*runs.values()], paths, stage.folder)}
+    statuses = statuses_of(filter(None, map(cache.location, runs)))
+    for path, run in runs.items():
+        location = cache.location(path)
+        if run.name in longer:
+            yield path, Intent(CONTINUE, "larger budget")
+        elif location is None or not location.exists():
+            edits = cache.edits_of(run, stage.folder)
+            yield path, after_edits(edits) if edits else Intent(START)
+        elif path in pruned:
+            yield path, Intent(REUSE, "pruned", DONE)
+        else:
+            assembly = Assembly({**run.config, "out": None}, run.choices)
+            action = checks.action_for(assembly, location, runner, doubts.append, whole=False)
+            if on_cluster and action is Action.RESUME and not pause_status(location):  # no node has its checkpoint
+                action = Action.REPLACE
+            yield path, intent_of(action, statuses[location], run.config["overwrite"])
+    print_alike_once(doubts)
+
+
+def _may_be_stored(foreseen: StudyPlan, plan: Plan, cache: DryCache, planned: Collection[Path]) -> dict[str, int]:
+    """Return the most final runs of each method that exist already, if its tuning chooses earlier values again."""
+    spare = [run for path, run in cache.final_runs().items() if path not in planned and run.seed in plan.study.seeds]
+    if plan.rerun:
+        spare = []
+    return {label: min(len(spare), sum(each.unchosen for each in folds)) for label, folds in by_label(foreseen).items()}
