@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.repeats import without_numbers
+from fedsim.legacy.migrations import FORMAT, format_of
 from fedsim.runs.grouping.stored_study import Contents, StoredStudy, contents_of, plan_statuses
 from fedsim.runs.grouping.study_plan import FINAL, TUNING
 from fedsim.runs.listing.best_so_far import best_so_far, legend
 from fedsim.runs.listing.plan_table import plan_table, totals_text, wrapped
 from fedsim.runs.loading import load_runs, print_warning, without_results
-from fedsim.runs.status import DONE, FAILED, error_of, statuses_of
+from fedsim.runs.results import Run, read_mapping
+from fedsim.runs.settings import record_of
+from fedsim.runs.status import FAILED, error_of, statuses_of
 
 
 def show_folder(directory: str) -> int:
@@ -36,9 +40,11 @@ def _statuses_in(found: Contents) -> dict[Path, str]:
 
 def _run_lines(statuses: Mapping[Path, str]) -> list[str]:
     """Return a line for each run. One that has just begun has no summary yet."""
-    described = {path: None for path, each in statuses.items() if each == DONE or (path / "summary.json").exists()}
+    described = [path for path in statuses if (path / "manifest.json").exists() or (path / "summary.json").exists()]
+    runs = {path: _without_config(path) for path in described}
+    others = load_runs([path for path, run in runs.items() if run is None], unfinished=True)
     lines = []
-    for run in load_runs(described, unfinished=True):
+    for run in [*filter(None, runs.values()), *others]:
         assert run.path is not None
         try:
             line = run.describe(statuses[run.path])
@@ -46,7 +52,16 @@ def _run_lines(statuses: Mapping[Path, str]) -> list[str]:
             print_warning(f"{run.path}: its summary is missing or cannot be read")
         else:
             lines.append(line)
-    return lines + [one_line(f"{path}: {status}") for path, status in statuses.items() if path not in described]
+    return lines + [one_line(f"{path}: {status}") for path, status in statuses.items() if path not in runs]
+
+
+def _without_config(path: Path) -> Run | None:
+    """Return a complete run if its line needs no ``config.yaml``, which takes most of the time of a long list."""
+    with contextlib.suppress(FedsimError):
+        run = Run(path, {}, read_mapping(path / "manifest.json"))
+        if format_of(run.manifest, path) == FORMAT and record_of(run.manifest) and "privacy" not in run.summary:
+            return run
+    return None
 
 
 def _study_lines(study: StoredStudy) -> list[str]:

@@ -84,7 +84,7 @@ def read_json(path: str | os.PathLike[str]) -> Any:
             return value
         next_level: list[Any] = []
         for each in level:
-            if isinstance(each, (dict, list)):
+            if type(each) is not str and isinstance(each, (dict, list)):  # most are texts, and this is faster
                 next_level += each.values() if isinstance(each, dict) else each
         level = next_level
     raise ValueError("is nested too deeply")

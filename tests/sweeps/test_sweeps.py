@@ -296,7 +296,8 @@ def test_lists_and_tables_name_a_failed_run(folder, capsys):
     assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=raises,well", "out=sweep"]) == 1
     capsys.readouterr()
     assert main(["list", "sweep"]) == 0
-    assert ["failed, see" in line for line in sorted(capsys.readouterr().out.splitlines())] == [True, False]
+    _, failed, totals, error, *_ = capsys.readouterr().out.splitlines()
+    assert (": failed at " in failed, totals, error[:9]) == (True, "2 runs: 1 done, 1 failed", "1 failed:")
     assert fedsim.load("sweep").table.sort_values("run")["status"].tolist() == ["failed", "complete"]
 
 

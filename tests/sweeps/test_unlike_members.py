@@ -90,7 +90,7 @@ def test_the_index_keeps_texts_as_text_and_list_shows_who_waits(capsys: pytest.C
     assert [row[key] for key in ("member", "strategy", "data.label", "gain")] == ["'-first", "'@mine", "'=1+1", "-1.5"]
     assert pd.read_parquet("r/index.parquet")["data.label"].tolist() == ["=1+1"]
     assert main(["list", "r"]) == 0
-    assert capsys.readouterr().out == "r/-first: waiting\n"
+    assert capsys.readouterr().out == "r/-first: waiting\n1 run: 1 waiting\n"
 
 
 @pytest.mark.slow
