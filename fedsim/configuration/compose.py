@@ -307,18 +307,24 @@ def _set_value(config: DictConfig, override: Override) -> None:
     section = OmegaConf.select(config, parent) if parent else config
     if section is None:  # `parent` does not exist
         known = [str(each) for each in config if each != "hydra"]
-        raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra)), key)
+        raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra), _keys(config)), key)
     is_old = key in OLD_KEYS and is_old_key(key, section.get("_target_"), config.hydra.runtime.choices.get("strategy"))
     is_missing = isinstance(section, DictConfig) and name not in section.keys()  # noqa: SIM118  `in` is false for "???"
     if is_missing and not is_old and name not in (unlisted := _unlisted(section, parent)):
         known = [str(each) for each in (*section, *unlisted) if each not in ("_target_", "hydra")]
-        raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra)), key)
+        raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra), _keys(config)), key)
     if not isinstance(section, Container):
         raise ConfigError(f"{text}: {parent} is a single value and has no keys")
     try:
         OmegaConf.update(config, key, override.value(), merge=True, force_add=is_old or is_missing)
     except OmegaConfBaseException as error:
         raise ConfigError(f"{text}: {first_line(error)}") from None
+
+
+def _keys(config: DictConfig) -> list[str]:
+    """Return the keys of all groups' settings, including those of presets and of the user's classes."""
+    sections = {group: section for group, section in config.items_ex(resolve=False) if OmegaConf.is_dict(section)}
+    return [f"{group}.{name}" for group in GROUPS for name in sections.get(group, ()) if name != "_target_"]
 
 
 def _unlisted(section: DictConfig, key: str) -> list[str]:

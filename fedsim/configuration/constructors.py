@@ -26,6 +26,7 @@ from typing import Any
 from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumberError, UnknownKeyError, error_text
 from fedsim.core.introspection import is_fedsim, signature
+from fedsim.core.usual_names import usual_keys, with_remarks
 from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.code.given_code import given_object
@@ -104,8 +105,10 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         if name == "_target_":
             continue
         if name in provided or (name not in accepted and not accepts_all):
-            allowed = accepted.keys() - set(provided)
-            raise UnknownKeyError(f"{key}.{name}={value}: unknown key, {suggest(name, allowed)}", f"{key}.{name}")
+            hint = suggest(name, accepted.keys() - set(provided))
+            if key == "strategy" and is_fedsim(dotted) and (meant := usual_keys(name)) and f"{key}.{name}" not in meant:
+                hint = f"did you mean {' or '.join(map(with_remarks, meant))}?"
+            raise UnknownKeyError(f"{key}.{name}={value}: unknown key, {hint}", f"{key}.{name}")
         if name in hints:
             checked[name] = convert(f"{key}.{name}", value, hints[name])
     return checked

@@ -9,11 +9,18 @@ from pathlib import Path
 from hydra.errors import MissingConfigException
 
 from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
+    CONFIG_NAME,
     GROUPS,
     choices,
     settings,
+    summary,
 )
 from fedsim.core.checks import MAXIMUM_LISTED, similar_name, suggest
+from fedsim.core.usual_names import USUAL_CHOICES, usual_keys, with_remarks, words_of
+
+_TYPO = 0.75
+"""The least similarity of a typo among many names. With less, any two names that begin with "fed" are similar."""
 
 
 def first_line(error: BaseException) -> str:
@@ -35,16 +42,58 @@ def unknown_choice(error: MissingConfigException) -> str:
         return f"experiment={given}: no such .yaml or .yml file; give its path from {Path.cwd()}"
     if group == "hydra/sweeper" and name == "optuna":
         return "hydra/sweeper=optuna: needs an extra: pip install 'fedsim-ray[optuna]'"
+    options = [each for each in error.options or () if each != name]
     if group in GROUPS:
         for path in (Path(f"conf/{group}/{name}.yaml"), Path(f"{name}.yaml")):
             if path.exists():  # the file is no choice, because it has no _target_
                 return f"{group}={name}: {path.absolute()} has no _target_ at its beginning, which must name a class"
-        others = [f"{other}={name}" for other in GROUPS if name in choices(other, Path.cwd())]
-        if others:
-            return f"{group}={name}: unknown name, did you mean {' or '.join(others)}?"
-    options = [each for each in error.options or () if each != name]
+        if "." not in name:
+            return f"{group}={name}: unknown name, {_choice_hint(group, name, options)}"
     hint = own_choice_hint(group, name) if "." in name else ""
     return f"{group}={name}: unknown name, {suggest(name, options)}{hint}" if group else first_line(error)
+
+
+def _choice_hint(group: str, name: str, options: Sequence[str]) -> str:
+    """Return the end of the message for an unknown choice, from the most reliable source that has a match."""
+    lists = f"`fedsim list {group}` lists all"
+    for pattern, meant in USUAL_CHOICES.get(group, {}).items():
+        if re.fullmatch(pattern, _letters(name)):
+            return _question(meant) if meant else f"fedsim does not have this method; {lists}"
+    if {_letters(name), f"fed{_letters(name)}"} & set(map(_letters, options)):
+        return suggest(name, options)
+    if meant := choices_named(name) or _choices_described(name, [group]):
+        return _question(meant)
+    if len(options) <= MAXIMUM_LISTED or similar_name(name, options, _TYPO):
+        return suggest(name, options)
+    # The method of a paper may be another part of a run here.
+    if group == "strategy" and (meant := _choices_described(name, ["local", "aggregator", "selection", "privacy"])):
+        return _question(meant)
+    return lists
+
+
+def choices_named(name: str) -> list[str]:
+    """Return the choices with this name in all groups, as overrides. Letter case and separators are ignored."""
+    found = ((group, each) for group in GROUPS for each in choices(group, Path.cwd()))
+    return [f"{group}={each}" for group, each in found if _letters(each) == _letters(name)]
+
+
+def _choices_described(name: str, groups: Sequence[str]) -> list[str]:
+    """Return the choices whose name or summary has ``name`` as whole words, as overrides."""
+    if len(_letters(name)) < 3:
+        return []
+    words = re.compile(rf"(?<![a-z])(?<!no )(?<!non-){'[-_ ]?'.join(_letters(name))}(?![a-z])", re.I)
+    files = ((group, each, path) for group in groups for each, path in choices(group, Path.cwd()).items())
+    return [f"{group}={each}" for group, each, path in files if words.search(f"{each}: {summary(path)}")]
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\W_]", "", name.lower())
+
+
+def _question(meant: Sequence[str]) -> str:
+    if len(meant) > 5:
+        meant = [*meant[:4], "another one in `fedsim list`"]
+    return f"did you mean {' or '.join(meant)}?"
 
 
 def own_choice_hint(group: str, target: str) -> str:
@@ -54,34 +103,49 @@ def own_choice_hint(group: str, target: str) -> str:
     return f"; for your own write conf/{group}/NAME.yaml with the line _target_: {target}, and give {group}=NAME"
 
 
-def unknown_key(override: str, names: Collection[str], choice_by_group: Mapping[str, str]) -> str:
+def unknown_key(
+    override: str, names: Collection[str], choice_by_group: Mapping[str, str], present: Collection[str] = ()
+) -> str:
     """Return the message for an override of a key that does not exist. It suggests a similar key.
 
     Args:
         override: the override, such as ``lr=0.1``.
         names: the keys that exist at this level of the configuration.
         choice_by_group: the name of the choice in each group.
+        present: the keys that the groups have in this configuration.
     """
     key, _, value = override.partition("=")
     section, _, name = key.rpartition(".")
     if name in GROUPS:
         return f"{override}: unknown key, did you mean {name}={value}?"
     group = key.partition(".")[0]
-    meant, elsewhere = _settings_named(key, choice_by_group)
+    similar = similar_name(name, names)
+    if len(names) > MAXIMUM_LISTED:
+        similar = similar_name(name, names, _TYPO)
+    meant, elsewhere = _settings_named(key, choice_by_group, present)
+    is_typo = section == "strategy" and similar_name(name, names, _TYPO)
+    is_ours = is_typo or any(each.startswith(("clients", "out", "pool.")) for each in meant) or (similar and not meant)
+    if "strategy.run_config" in present and section in ("", "strategy") and not is_ours:
+        return f"{override}: unknown key; if it is a setting of the app, write strategy.run_config.{name}={value}"
+    meant = [with_remarks(each) for each in meant]
     if (group, key) in elsewhere and group in choice_by_group:
         chosen, needed = choice_by_group[group], _any_of(group, elsewhere[group, key])
         text = f"{override}: unknown key for {group}={chosen}; leave it out, or choose {needed}"
         if meant and chosen != "none":
             text += f"; or did you mean {' or '.join(meant)}?"
         return text
-    meant = meant or [f"{each} (needs {_any_of(part, found)})" for (part, each), found in elsewhere.items()][:3]
-    similar = similar_name(name, names)
+    meant = (
+        meant or [with_remarks(each, f"needs {_any_of(part, found)}") for (part, each), found in elsewhere.items()][:3]
+    )
+    if not (meant or section):
+        meant = choices_named(name)
     if meant:
         # A typo may happen to be a key of another group.
-        if section in GROUPS and similar and f"{section}.{similar}" not in meant:
+        if section in GROUPS and similar and with_remarks(f"{section}.{similar}") not in meant and not usual_keys(name):
             meant.append(f"{section}.{similar}")
-        return f"{override}: unknown key, did you mean {' or '.join(meant)}?"
+        return f"{override}: unknown key, {_question(meant)}"
     hint = suggest(name, names)
+    group = re.split("[-_]", group)[0]  # model_depth is probably about the group model
     lists = f"fedsim list {group}" if group in GROUPS else "fedsim run --help"
     many = similar is None and len(names) > MAXIMUM_LISTED
     return f"{override}: unknown key, {f'`{lists}` lists all' if many else hint}"
@@ -95,32 +159,52 @@ def _any_of(group: str, names: Sequence[str]) -> str:
     return f"{', '.join(first)} or {last}" if first else last
 
 
-def _settings_named(key: str, choice_by_group: Mapping[str, str]) -> tuple[list[str], dict[tuple[str, str], list[str]]]:
-    """Return the settings that a user may have meant by ``key``.
-
-    A setting matches if it has the name at the end of ``key``, or if its description begins with the words of this
-    name. For example, ``learning_rate`` matches ``local.lr``, whose description begins with "learning rate".
-
-    Args:
-        key: the unknown key.
-        choice_by_group: the name of the current choice in each group.
+def _settings_named(
+    key: str, choice_by_group: Mapping[str, str], present: Collection[str]
+) -> tuple[list[str], dict[tuple[str, str], list[str]]]:
+    """Return the settings that a user may have meant by ``key``; other arguments as for :func:`unknown_key`.
 
     Returns:
         The matching keys of the current choices; and the other choices that have a match, by their group and its key.
     """
-    name = key.rpartition(".")[2]
-    # After a short name, the description must have a comma or colon. Otherwise "mean" would match "mean seconds
-    # offline".
-    words = re.escape(name.lower().replace("_", " ")) + (r"\b" if len(name) > 4 else "[,:]")
-    in_current = []
-    elsewhere: dict[tuple[str, str], list[str]] = {}
+    top_level = [*GROUPS, *(each.key for each in settings("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"))]
+    current = dict.fromkeys([*top_level, *present], "")
+    others = []
     for group in GROUPS:
         for choice, path in choices(group, Path.cwd()).items():
-            for each in settings(group, path):
-                if not (each.key.endswith(f".{name}") or re.match(words, each.meaning)):
-                    continue
-                if choice_by_group.get(group) == choice:
-                    in_current.append(each.key)
-                else:
-                    elsewhere.setdefault((group, each.key), []).append(choice)
-    return list(dict.fromkeys(in_current)), elsewhere
+            if choice_by_group.get(group) == choice:
+                current |= {each.key: each.meaning for each in settings(group, path)}
+            else:
+                others += [(group, choice, each) for each in settings(group, path)]
+    name = key.rpartition(".")[2]
+    exact = _same_keys(key, list(current))
+    meant = [each for each, meaning in current.items() if _is_called(name, each, meaning)]
+    if exact:
+        # A method's own setting of this name comes first, such as the mu of MOON.
+        own = [each for each in meant if each.startswith("strategy.") and each not in exact]
+        meant = own + [each for each in exact if each in current][:1]
+    elsewhere: dict[tuple[str, str], list[str]] = {}
+    for group, choice, each in others:
+        if each.key in (key, *exact) or (not exact and _is_called(name, each.key, each.meaning)):
+            elsewhere.setdefault((group, each.key), []).append(choice)
+    return meant, elsewhere
+
+
+def _same_keys(key: str, known: Sequence[str]) -> list[str]:
+    """Return the keys for which ``key`` is a usual name or another spelling, with its section or else without it."""
+    section, _, last = key.rpartition(".")
+    # Other sections change the meaning of a name: `attack.fraction` is not the share of the sampled clients.
+    is_general = section not in GROUPS or section in ("strategy", "server", "round", "local", "optimizer")
+    names = [key, last] if is_general else [key]
+    for name in names:
+        if same := usual_keys(name) or [each for each in known if words_of(each) == words_of(name)]:
+            return same
+    return []
+
+
+def _is_called(name: str, key: str, meaning: str) -> bool:
+    """Return whether a key ends with the words of a name, or its description begins with them."""
+    # After a short name, the description must have a comma or colon. Otherwise "mean" would match "mean seconds
+    # offline".
+    start = re.escape(re.sub("[-_]", " ", name.lower())) + (r"\b" if len(name) > 4 else "[,:]")
+    return words_of(name) in (words_of(key), words_of(key.rpartition(".")[2])) or re.match(start, meaning) is not None

@@ -23,7 +23,7 @@ from fedsim.configuration.choices import (
     GROUPS,
     choices,
 )
-from fedsim.configuration.error_texts import first_line, own_choice_hint
+from fedsim.configuration.error_texts import choices_named, first_line, own_choice_hint
 from fedsim.configuration.other_files import is_own_group, own_choices
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
@@ -111,6 +111,8 @@ def _how_to_quote(words: Sequence[str], index: int) -> str:
             joined = " ".join(words[max(first, 0) : end])
             if end - first > 1 and "=" in words[first] and _is_override(joined):
                 return f"; a value with a blank needs quotes: {shlex.quote(joined)}"
+    if meant := choices_named(words[index]):
+        return f"; did you mean {' or '.join(meant)}?"
     return "" if "=" in words[index] else "; write it without blanks"
 
 

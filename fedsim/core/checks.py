@@ -17,10 +17,10 @@ MAXIMUM_LISTED = 12
 """If more names than this are allowed, a message that suggests a similar name does not list all names."""
 
 
-def similar_name(name: str, allowed: Iterable[str]) -> str | None:
+def similar_name(name: str, allowed: Iterable[str], cutoff: float = 0.6) -> str | None:
     """Return the allowed name that was probably meant; None if none is similar."""
     by_lower_case = {each.lower(): each for each in sorted(map(str, allowed), reverse=True)}
-    similar = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1, cutoff=0.6)
+    similar = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1, cutoff=cutoff)
     return by_lower_case[similar[0]] if similar else None
 
 

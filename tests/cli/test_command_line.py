@@ -107,10 +107,10 @@ MEANT = {
     "strategy=fedbuff strategy.buffers=2": "did you mean problem.buffers or strategy.buffer_size?",
     "training.lr=0.1": "did you mean local.lr?",
     "+lr=0.1": "did you mean local.lr?",
-    "num_rounds=3": "did you mean 'rounds'?",
+    "num_rounds=3": "did you mean rounds?",
     "strategy=fedbuff strategy.buffersize=1": "did you mean 'buffer_size'? (allowed: buffer_size, concurrency, "
     "max_staleness, server_lr, staleness, staleness_a, staleness_b, unbiased, weighting)",
-    "topk=3": "unknown key, `fedsim run --help` lists all",
+    "topk=3": "did you mean compression=topk?",
     "foo.bar=1": "unknown key, `fedsim run --help` lists all",
     "local=fedprox": "did you mean strategy=fedprox?",
     "data=dirichlet": "did you mean partition=dirichlet?",
