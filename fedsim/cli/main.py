@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import re
 import sys
 import warnings
 from bdb import BdbQuit
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.cli import deploy_flags
+from fedsim.cli.hints import check_form
 from fedsim.cli.report_flags import TABLE_HELP, add_figure_flags, add_table_flags
 from fedsim.core import __version__
 from fedsim.core.checks import check_path
@@ -108,6 +110,9 @@ examples:
   fedsim plot bytes runs/mine --metric loss --width 5.5
   fedsim plot timeline runs/mine/fedbuff_seed0 --out timeline.pdf
 """
+
+FIGURE_NAMES = re.findall(r"^  (\w+)  ", PLOT_EPILOG, re.M)
+"""Read from the help, because the figures' modules import matplotlib."""
 
 COMMANDS = (
     "run", "check", "compare", "resume", "deploy", "calibrate", "report", "plot", "predict", "list", "data", "traces",
@@ -201,6 +206,7 @@ def _run_subcommand(given: list[str]) -> int:
         return run.complete(given, COMMANDS)
     if name in ("deploy", "superlink", "supernode"):
         return _run_with_flower(name, given[1:])
+    check_form(given, COMMANDS, FIGURE_NAMES)
     options, words = _parse(name, given)
     if options.command is None:
         _parser().print_help()

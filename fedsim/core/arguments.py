@@ -19,6 +19,7 @@ from torch import nn
 from fedsim.core.descriptions import SCALARS, array_items, dotted_name, is_dict, is_list, scalar, short_hash, shortened
 from fedsim.core.evidence import evidence_in
 from fedsim.core.introspection import argument_defaults, attributes_of, is_fedsim, signature
+from fedsim.core.usual_names import python_hint
 
 CALLS = "_fedsim_calls"
 """The attribute with an object's :class:`Calls`, as JSON. As it is a text, copies, pickles and checkpoints have it,
@@ -218,6 +219,11 @@ def _recording(constructor: Callable[..., None]) -> Callable[..., None]:
         _constructing.add(id(self))
         try:
             constructor(self, *args, **kwargs)
+        except TypeError as error:
+            for name in kwargs:
+                if name not in argument_defaults(owner) and (hint := python_hint(name, argument_defaults(owner))):
+                    error.add_note(f"{name}: {hint}")
+            raise
         finally:
             _constructing.remove(id(self))
         return accept(self, own_attributes(self).keys() - before.keys(), calls)

@@ -29,6 +29,7 @@ from fedsim.pool import InlinePool, Pool
 from fedsim.problems import Problem
 from fedsim.problems.held_out import OR_GIVEN_TESTS
 from fedsim.problems.supervised import evaluate_at_clients
+from fedsim.runs.call_hints import not_a_strategy, with_keyword_hints
 from fedsim.runs.limits import DEFAULT_ROUNDS, load_continuable
 from fedsim.runs.monitoring.progress import with_progress
 from fedsim.runs.monitoring.tracking import Tracker, TrackerObserver
@@ -71,6 +72,7 @@ __all__ = ["Run", "simulate"]
 MAXIMUM_CLIENTS = 10**8
 
 
+@with_keyword_hints
 @run_warnings()
 def simulate(
     strategy: Strategy,
@@ -217,7 +219,12 @@ def simulate(
             recorder = Recorder(directory, settings, identity, checkpoint, record.with_state)
             display = with_progress(sim, observer, progress, announces=config is None, is_resumed=output.resume)
             with _limited_memory(sim, client_bytes, directory), display as watch:
-                return run_recorded(sim, recorder, tracker, watch, output.resume)
+                try:
+                    return run_recorded(sim, recorder, tracker, watch, output.resume)
+                except KeyboardInterrupt as interruption:
+                    if out is None and not interruption.args:  # an error of another class would change the exit status
+                        interruption.args = ('this run is lost; simulate(..., out="runs/NAME") would have saved it',)
+                    raise
 
 
 class _Destination(NamedTuple):
@@ -258,7 +265,7 @@ def _check_strategy(strategy: Any, out: object, resume: bool) -> None:
         ConfigError: if the object is rejected.
     """
     if not isinstance(strategy, Strategy):
-        raise ConfigError(f"strategy={strategy!r}: must be a fedsim.Strategy object")
+        raise ConfigError(not_a_strategy(strategy))
     if getattr(strategy, "_fedsim_used", False):
         raise ConfigError("strategy: this object was used for a run already and contains its state; create a new one")
     if resume and strategy.no_checkpoint_reason is not None:

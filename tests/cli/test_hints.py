@@ -1,51 +1,137 @@
-"""The hint after the last line of a run whose settings are known to suit its method poorly."""
-
-from __future__ import annotations
+"""Usual names and forms are rejected with a hint, and what the hint names works."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
 
 import fedsim
-from fedsim.cli.main import main
-from fedsim.problems.convex import Quadratic
-from fedsim.strategies.afa import AfaCd, AfaCs
+from fedsim.cli.main import FIGURE_NAMES, main
+from fedsim.configuration.compose import Composer
+from fedsim.core.usual_names import USUAL_KEYS, USUAL_METHODS
+from fedsim.report.figures import FIGURES
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategies.fedcompass import FedCompass
-
-SHORT = ["problem=quadratic", "strategy=afa_cs", "rounds=2", "eval_every=100"]
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    ("strategy", "clients", "limits", "keys"),
-    [
-        (FedCompass(min_steps=1, max_steps=2), 50, {"rounds": 2}, ["rounds", "time_limit"]),
-        (FedCompass(min_steps=1, max_steps=2, server_lr=5), 50, {"rounds": 2}, []),
-        (FedCompass(min_steps=1, max_steps=2), 50, {"time_limit": 0.2}, []),
-        (FedCompass(min_steps=1, max_steps=2), 50, {"rounds": 2, "time_limit": 100}, []),
-        (FedCompass(min_steps=1, max_steps=2), 10, {"rounds": 2}, []),
-        (AfaCd(max_steps=1), 50, {"rounds": 2}, ["strategy.server_lr", "rounds", "time_limit"]),
-        (AfaCd(max_steps=1), 50, {"rounds": 26}, ["strategy.server_lr"]),
-        (AfaCs(max_steps=1, server_lr=0.1), 50, {"rounds": 2}, ["rounds", "time_limit"]),
-        (AfaCs(max_steps=1, buffer_size=25), 50, {"updates": 50}, []),
-        (AfaCs(max_steps=1, pause=30), 50, {"rounds": 2}, []),
-        (FedAvg(), 50, {"rounds": 2}, []),
-    ],
-)
-def test_a_hint_names_only_settings_that_are_poor(strategy, clients: int, limits: dict, keys: list[str]) -> None:
-    run = fedsim.simulate(strategy, Quadratic(), clients=clients, stop=fedsim.Stop(**limits), eval_every=100)
-    assert re.findall(r"([\w.]+)=", run.summary.get("hint", "")) == keys
-    assert ("hint" in repr(run)) == bool(keys)
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def rejection(words: str, capsys: pytest.CaptureFixture[str]) -> str:
+    assert main(shlex.split(words)) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert len(line) < 200
+    return line
+
+
+HINTS = {
+    "strategy=anarchic": "mean strategy=afa_cd or strategy=afa_cs?",
+    "strategy=MultiKrum": "mean aggregator=multi_krum?",
+    "strategy=compass": "mean 'fedcompass'?",
+    "strategy=QFedAvg": "does not have this method",
+    "strategy=fedgkt": "name, `fedsim list strategy` lists all",
+    "data=fmnist": "mean data=fashion_mnist?",
+    "fedavg": "mean strategy=fedavg?",
+    "strategy=fedprox strategy.proximal_mu=1": "mean local.prox?",
+    "+strategy.proximal_mu=1": "mean local.prox?",
+    "strategy=moon mu=1": "mean strategy.mu or local.prox?",
+    "min_fit_clients=5": "mean cohort (the number of clients per round)?",
+    "num-server-rounds=3": "mean rounds?",
+    "server_learning_rate=1": "mean strategy.server_lr?",
+    "strategy=fedadam server_learning_rate=1": "mean server.lr?",
+    "strategy=fedadam strategy.beta_1=0.5": "mean server.beta1?",
+    "server_momentum=0.9": "server.momentum (needs server=momentum",
+    "strategy=flower num_rounds=3": "write strategy.run_config.num_rounds=3",
+    "-m strategy=fedavg,fedbuff local_epochs=1,2": "mean local.epochs?",
+    "model_depth=3": "`fedsim list model`",
+    "--lr 0.1": "use local.lr;",
+}
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("words", HINTS)
+def test_a_usual_name_leads_to_ours(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert HINTS[words] in rejection(f"run {words}", capsys)
+
+
+def test_only_the_fraction_of_a_strategy_is_the_cohort(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "cohort" in rejection("run strategy.fraction=0.1", capsys)
+    assert "cohort" not in rejection("run attack.fraction=0.1", capsys)
+
+
+def test_every_key_of_the_table_exists() -> None:
+    config = Composer()(["server=adam", "aggregator=krum", "privacy=gaussian", "schedule=step", "data=table"])
+    for key in USUAL_KEYS:
+        group, _, name = key.rpartition(".")
+        assert name in list(config[group] if group else config), key
 
 
 @pytest.mark.slow
-def test_a_run_prints_one_hint_that_can_be_followed_and_a_sweep_none(tmp_path: Path, capfd) -> None:
-    assert main(["run", *SHORT, f"out={tmp_path / 'first'}"]) == 0
-    _, line, _ = capfd.readouterr().err.splitlines()
-    assert line.startswith("fedsim: hint: ")
-    assert main(["run", *SHORT[:2], *re.findall(r"[\w.]+=\S+", line), f"out={tmp_path / 'second'}"]) == 0
-    assert main(["run", "-m", "-j", "1", *SHORT, "seed=0,1", f"out={tmp_path / 'sweep'}"]) == 0
-    assert "hint:" not in "".join(capfd.readouterr())
+@pytest.mark.parametrize("words", [each for meant in USUAL_METHODS.values() for each in meant])
+def test_every_method_of_the_table_runs(words: str) -> None:
+    model = ["model.batch_norm=true"] if "norms" in words else []
+    assert main(["run", "rounds=1", "clients=10", "local.steps=1", *model, *words.split()]) == 0
+
+
+def test_a_study_gets_the_hints(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("study.yaml").write_text("budget: {rounds: 1}\nmethods: {A: {strategy: fedprox, grid: {proximal_mu: [0, 1]}}}")
+    assert rejection("compare study.yaml", capsys).endswith("did you mean local.prox?")
+
+
+FORMS = {
+    "status": "`fedsim list DIR`",
+    "reprot": "`fedsim report`",
+    "rounds=3": "`fedsim run rounds=3`",
+    "plot 'my study'": "`fedsim plot time 'my study'`",
+    "plot 'my study' bytes": "`fedsim plot bytes 'my study'`",
+    "plot loss 'my study'": "`fedsim plot time DIR --metric loss`",
+    "resume 'my study'": "`fedsim compare ... --out 'my study'`",
+    "compare 'my study'": "`fedsim compare ... --out 'my study'`",
+    "resume study.yaml": "`fedsim compare study.yaml`",
+    "run study.yaml": "`fedsim compare study.yaml`",
+    "compare fedavg fedbuff": "`fedsim run -m strategy=fedavg,fedbuff`",
+}
+
+
+@pytest.mark.parametrize("words", FORMS)
+def test_a_wrong_form_leads_to_the_right_one(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("my study/tuning").mkdir(parents=True)
+    Path("my study/tuning/multirun.yaml").touch()
+    Path("study.yaml").touch()
+    assert FORMS[words] in rejection(words, capsys)
+
+
+def test_a_folder_may_have_the_name_of_a_figure(capsys: pytest.CaptureFixture[str]) -> None:
+    assert set(FIGURE_NAMES) == {*fedsim.plots.FIGURES, *FIGURES}
+    Path("time").mkdir()
+    assert "name a figure" not in rejection("plot time time", capsys)
+
+
+CALLS = {
+    "fedsim.sweep(strategy='fedavg', rounds=2)": lambda: fedsim.simulate("fedavg", rounds=2),
+    "fedsim.sweep(strategy='fedprox')": lambda: fedsim.simulate("fedprox"),
+    "write FedAvg()": lambda: fedsim.simulate(FedAvg),
+    "stop=fedsim.Stop(rounds=2)": lambda: fedsim.simulate(FedAvg(), rounds=2),
+    "did you mean clients": lambda: fedsim.simulate(FedAvg(), num_supernodes=2),
+    "local=fedsim.LocalSGD(prox=...)": lambda: FedAvg(proximal_mu=1),
+    "pass cohort": lambda: FedAvg(fraction_fit=0.1),
+    "did you mean server_lr?": lambda: FedAvg(server_learning_rate=1),
+}
+
+
+@pytest.mark.parametrize("hint", CALLS)
+def test_a_wrong_call_leads_to_the_right_one(hint: str) -> None:
+    with pytest.raises((TypeError, fedsim.ConfigError), match=re.escape(hint)):
+        CALLS[hint]()
+
+
+def test_an_interrupted_run_without_a_folder_names_out() -> None:
+    def interrupt(sim: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt, match=r"out=.*would have saved it"):
+        fedsim.simulate(FedAvg(), observer=interrupt)
+    with pytest.raises(KeyboardInterrupt, match=r"^$"):
+        fedsim.simulate(FedAvg(), observer=interrupt, out="run")
