@@ -31,9 +31,8 @@ body { font: 15px/1.5 system-ui, sans-serif; color: #1b1f24; background: #fff; m
   padding: 0 1.2rem; }
 h1 { font-size: 1.5rem; margin-bottom: .2rem; } h2 { font-size: 1.1rem; margin: 2.2rem 0 .4rem; }
 h1, p, li { overflow-wrap: anywhere; } p, li { max-width: 50rem; } .quiet { color: #5a6370; }
-.wide { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .87rem; font-variant-numeric: tabular-nums; margin: .5rem 0; }
-caption { text-align: left; color: #5a6370; padding-bottom: .4rem; }
+.caption { color: #5a6370; font-size: .87rem; margin-bottom: 0; }
 th, td { padding: .28rem .8rem .28rem 0; text-align: right; vertical-align: top; white-space: nowrap; }
 th:first-child, td:first-child { text-align: left; white-space: normal; min-width: 7rem; }
 thead th { border-bottom: 1.5px solid #1b1f24; font-weight: 600; white-space: normal; vertical-align: bottom; }
@@ -240,5 +239,7 @@ def _html_table(columns: Sequence[str], rows: Sequence[Sequence[str]], caption: 
     head = "".join(f"<th>{escape(name)}</th>" for name in columns)
     body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
     alignment = ' class="left"' if left else ""
-    inner = f"<caption>{escape(caption)}</caption><thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
-    return f'<div class="wide"><table{alignment}>{inner}</table></div>'
+    inner = f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
+    # A <caption> would be as wide as its table, and run out of a narrow window.
+    above = f'<p class="caption">{escape(caption)}</p>' if caption else ""
+    return f'{above}<div style="overflow-x: auto"><table{alignment}>{inner}</table></div>'

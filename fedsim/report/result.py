@@ -129,7 +129,10 @@ class Report(BaseReport):
     @cached_property
     def _shown_overview(self) -> TextTable:
         """The overview with heads that say what each column is compared with. Programs need fixed names instead."""
-        table = overview_table(self.comparison, self.rankings, self.measure)
+        return self._overview_in(percent=False)
+
+    def _overview_in(self, percent: bool) -> TextTable:
+        table = overview_table(self.comparison, self.rankings, self.measure, percent)
         if table and self.remarks:
             table = replace(table, notes=[*table.notes, *self.remarks])
         return with_own_rows(table, self.sites, self._alone_notes) if table else self.tables[0]
@@ -288,12 +291,14 @@ class Report(BaseReport):
         return ranking_csv(self.comparison, self.rankings)
 
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
-        short = [*(self._answer.short_tables if self._answer else ()), *self._short_tables]
+        overview = [replace(self._overview_in(self._in_percent), notes=each.notes) for each in self._short_tables]
+        short = [*(self._answer.short_tables if self._answer else ()), *overview]
         rest = (self.warnings, curves, self.notes, options, self._whole_verdict, short, others)
         return as_page(self.comparison, self._details, *rest, answers_sites=bool(self._answer), head=self._head)
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
-        overview, by_site = self._with_warnings(self._shown_overview), self.sites.short_tables if self.sites else []
+        overview = self._with_warnings(self._overview_in(self._in_percent))
+        by_site = self.sites.short_tables if self.sites else []
         short = [*by_site, overview] if self._answer else [overview, *by_site]
         return as_cell(
             short, self.notes, figure or self.figure(), self._whole_verdict, self._details, self._head.claims

@@ -168,6 +168,18 @@ def test_the_terminal_has_one_table_of_100_columns(groups, capsys):
     assert repr(report).split() == " ".join(lines).split()
 
 
+def test_pages_have_the_percentages_of_the_terminal(groups, monkeypatch):
+    monkeypatch.setattr("fedsim.report.page._other_figures", lambda *_: [])
+    monkeypatch.setattr("fedsim.report.page.as_png", lambda *_: b"")
+    report = make_report([groups["A"][0].path.parent], target=0.5)
+    figure = report.figure()
+    for page in (report._repr_html_(figure), report._page(figure, {}, {})):
+        assert "<th>time to 50 % [s]</th>" in page
+        assert "<th>late accuracy [%]</th>" in page
+        assert "<caption>" not in page  # it would not wrap at the window's edge
+    assert "late accuracy" in report.overview.columns
+
+
 @pytest.mark.slow
 def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Path, capsys, monkeypatch):
     monkeypatch.setattr("fedsim.report.page._other_figures", lambda *_: [])
