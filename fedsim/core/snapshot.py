@@ -1,4 +1,4 @@
-"""Keeps one version of the user's code and yaml files for a whole command, while she goes on editing them.
+"""Keeps one version of the user's code and yaml files for a whole command, even if they are edited meanwhile.
 
 A :class:`Snapshot` has the text of each file from the first time that the command has read it. It is sent to the
 processes of the runs, which import from it. Modules keep their paths, and no file is written.

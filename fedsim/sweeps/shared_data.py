@@ -2,7 +2,7 @@
 
 The first process that needs a data set saves it in a temporary folder. The others map this file into their memory, copy
 on write: they share its pages, and a run that changes its examples changes only its own. So the runs also get the
-version that the command has read first, if the user replaces her files meanwhile.
+version that the command has read first, if the user replaces the files meanwhile.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ DATA_PATHS = ("data.path", "data.images")
 """The hash of the data stands for these."""
 
 GIVEN_DATA = "data._target_"
-"""A place if the data are an object of the user's program, whose name depends on the order in which she lists them."""
+"""A place if the data are an object of the user's program, whose name depends on their order there."""
 
 FILE_PATHS = (*(f"{group}.path" for group in READERS), "initial", "local.teacher", "problem.server_examples")
 

@@ -223,4 +223,5 @@ def _reduced(value: Any) -> tuple[Any, ...]:
 
 
 def _by_name(attributes: Mapping[Any, Any]) -> tuple[Any, ...]:
-    return tuple((name, attributes[name]) for name in sorted(attributes.keys() - _BOOKKEEPING, key=str))
+    names = attributes.keys() - _BOOKKEEPING - {"_fedsim_calls"}  # this note of a constructor's call has addresses
+    return tuple((name, attributes[name]) for name in sorted(names, key=str))
