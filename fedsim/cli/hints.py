@@ -6,6 +6,7 @@ import os
 import shlex
 from collections.abc import Sequence
 from itertools import takewhile
+from pathlib import Path
 
 from fedsim.core.checks import similar_name
 from fedsim.core.errors import ConfigError
@@ -66,9 +67,12 @@ def _command_hint(given: Sequence[str], commands: Sequence[str]) -> str:
 
 
 def _is_study(folder: str) -> bool:
-    """Return whether a folder has a stage of a study. The study's own files are only there once it has ended."""
-    stages = [os.path.join(folder, stage, "multirun.yaml") for stage in ("tuning", "final")]
-    return any(map(os.path.isfile, stages)) and not os.path.exists(os.path.join(folder, "config.yaml"))
+    from fedsim.runs.grouping.stored_study import is_study  # late, because help texts must be quick
+
+    try:
+        return is_study(Path(folder), os.listdir(folder), is_named=False)
+    except (OSError, ValueError):
+        return False
 
 
 def _is_included(name: str) -> bool:

@@ -19,7 +19,6 @@ from torch import nn
 from fedsim.core.descriptions import SCALARS, array_items, dotted_name, is_dict, is_list, scalar, short_hash, shortened
 from fedsim.core.evidence import evidence_in
 from fedsim.core.introspection import argument_defaults, attributes_of, is_fedsim, signature
-from fedsim.core.usual_names import python_hint
 
 CALLS = "_fedsim_calls"
 """The attribute with an object's :class:`Calls`, as JSON. As it is a text, copies, pickles and checkpoints have it,
@@ -220,6 +219,8 @@ def _recording(constructor: Callable[..., None]) -> Callable[..., None]:
         try:
             constructor(self, *args, **kwargs)
         except TypeError as error:
+            from fedsim.core.usual_names import python_hint  # only a mistake needs the table
+
             for name in kwargs:
                 if name not in argument_defaults(owner) and (hint := python_hint(name, argument_defaults(owner))):
                     error.add_note(f"{name}: {hint}")

@@ -16,7 +16,6 @@ from fedsim.core.vectors import Layout
 from fedsim.federation import Federation, Reply
 from fedsim.optimizers.base import Memory
 from fedsim.problems import Problem
-from fedsim.problems.pooled import pooled
 from fedsim.strategy.base import Integers, Strategy
 
 
@@ -91,6 +90,8 @@ class Reference(Strategy, ABC):
             raise ConfigError(f"problem.{setting}, {type(self).__name__} trains one model for all clients")
         if "local.batch_size" in problem.unused_settings():  # a problem without mini-batches
             rule.batch_size = None
+        from fedsim.problems.pooled import pooled  # no other strategy needs it
+
         return pooled(problem)
 
     @override

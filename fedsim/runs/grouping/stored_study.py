@@ -160,7 +160,7 @@ def contents_of(root: Path, warn: Warn, within_studies: bool = False) -> Content
     for name, subfolders, files in os.walk(root):
         folder = Path(name)
         subfolders[:] = searched(subfolders)
-        if _is_study(folder, [*files, *subfolders], is_named=folder == root):
+        if is_study(folder, [*files, *subfolders], is_named=folder == root):
             subfolders[:] = [each for each in subfolders if within_studies and each not in (TUNING, FINAL)]
             try:
                 found.studies.append(StoredStudy(folder))
@@ -205,7 +205,8 @@ def only_study(directories: Sequence[str | Path]) -> StoredStudy | None:
     return found.studies[0] if len(found.studies) == 1 and not found.runs else None
 
 
-def _is_study(folder: Path, names: Sequence[str], is_named: bool) -> bool:
+def is_study(folder: Path, names: Sequence[str], is_named: bool) -> bool:
+    """Return whether a folder with these entries has a study. One that ``is_named`` needs only a list of groups."""
     if PLAN_FILE in names or STUDY_RECORD in names:
         return True
     if GROUP_LIST in names and (is_named or FINAL in names or CASE_LIST in names):
