@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError
+from fedsim.core.snapshot import current_snapshot
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.runs import Run
@@ -118,6 +119,9 @@ class Planned(Ingredients):
 
     @override
     def strategy(self, name: str) -> str | None:
+        snapshot = current_snapshot()
+        if snapshot is not None and snapshot.imported is not None:  # this process makes the run
+            return super().strategy(name)
         return present_statements(name)  # a notebook may have loaded an earlier text than the run's process will
 
     @override

@@ -98,7 +98,7 @@ FORMS = {
 @pytest.mark.parametrize("words", FORMS)
 def test_a_wrong_form_leads_to_the_right_one(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path("my study/tuning").mkdir(parents=True)
-    Path("my study/tuning/multirun.yaml").touch()
+    Path("my study/.fedsim-plan.json").touch()
     Path("study.yaml").touch()
     assert FORMS[words] in rejection(words, capsys)
 

@@ -109,6 +109,9 @@ MODULE = """
 import argparse, json, pathlib
 from fedsim.strategies.fedavg import FedAvg
 args = argparse.Namespace(**json.loads(pathlib.Path("flags.json").read_text()))
+class Proxy:
+    __dict__ = property(lambda self: 1 / 0)
+unbound = Proxy()
 class Ours(FedAvg):
     built = 0
     def __init__(self, **more):

@@ -8,6 +8,7 @@ first read, because some of them load the data.
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from functools import cached_property
@@ -280,11 +281,13 @@ def warn_of_values(values: Mapping[str, Change], named: set[str] | None = None, 
 
 
 def _was_temporary(name: str, place: str) -> bool:
-    """Return whether a file was imported from a folder outside the working folder, which no longer exists.
+    """Return whether a file was imported from a folder outside the user's project, which no longer exists.
 
     Libraries import the code that they generate in this way. If it counted, a study would repeat its runs for ever.
     """
-    return place.startswith(os.pardir) and not os.path.isdir(place.removesuffix(name))
+    folder = os.path.abspath(place.removesuffix(name))
+    is_outside = place.startswith(os.pardir) or os.path.dirname(folder) == tempfile.gettempdir()
+    return is_outside and not os.path.isdir(folder)
 
 
 def _changed(states: Mapping[str, State]) -> list[str]:

@@ -62,8 +62,11 @@ def imported_numbers() -> dict[str, dict[str, str]]:
 def _numbers_in(module: ModuleType) -> dict[str, str]:
     numbers: dict[str, str] = {}
     for name, variable in list(vars(module).items()):
-        values = _values(module.__name__, {name: variable})
-        found = {path: _short(each) for path, each in values if not _has_text(each)}  # a text may be a password
+        try:
+            values = _values(module.__name__, {name: variable})
+            found = {path: _short(each) for path, each in values if not _has_text(each)}  # a text may be a password
+        except Exception:  # a proxy may raise anything when its attributes are read
+            continue
         if len(found) > _MOST_VALUES:
             found = {f"{module.__name__}.{name}": f"{len(found)} values ({values_sha256(found)[:16]})"}
         numbers |= found
