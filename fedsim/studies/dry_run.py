@@ -10,8 +10,8 @@ from fedsim.runs import print_warning
 from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.listing.best_so_far import best_so_far, legend
 from fedsim.runs.listing.plan_table import by_label, plan_table
-from fedsim.runs.pause_marks import pause_status
-from fedsim.runs.status import DONE, statuses_of
+from fedsim.runs.pause_marks import PAUSED, pause_status
+from fedsim.runs.status import DONE, WAITING, statuses_of
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.jobs import job_versions, other_versions, waiting_text
 from fedsim.studies.longer import shorter_runs
@@ -42,6 +42,12 @@ def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_cha
     pruned = {folder / run for each in foreseen.methods for run in each.pruned}
     found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, stages, cache, pruned))
     intents = {name: found[folder / name] for name in foreseen.runs}
+    for name in begun.tuning.at_pause & {run for each in foreseen.methods for run in each.prunable}:
+        action, reason, status = intents[name]
+        if action != REUSE:
+            intents[name] = Intent(
+                action, f"{reason}, unless the tuning prunes it", PAUSED if status == WAITING else status
+            )
     statuses = {name: each.status for name, each in intents.items()}
     best = best_so_far(foreseen, lambda name: cache.location(folder / name) or folder / name, statuses)
     uncertain = _may_be_stored(foreseen, plan, cache, found)

@@ -36,6 +36,8 @@ class StageRuns:
         """The stopped runs that only a node with another processor can continue, by folder."""
         self.replaced: dict[str, str] = {}
         """See :attr:`StudyPlan.replaced`."""
+        self.at_pause: set[str] = set()
+        """The runs that :meth:`stored` has found at or after their pause, as paths within the study's folder."""
         self._launched: set[str] = set()
         """The names of the folders whose runs this command has made or kept."""
         self._columns = _index_columns(plan)
@@ -72,6 +74,7 @@ class StageRuns:
             found |= {name: load(path) for name, path in paths.items() if is_complete(path)}
         else:
             found = self._at(pause, kept)
+            self.at_pause.update(f"{self.folder.name}/{name}" for name in found)
         return {name: found[each.name] for name, each in placed.items() if each.name in found}
 
     def place(self, runs: Sequence[PlannedRun]) -> None:

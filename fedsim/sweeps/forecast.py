@@ -45,7 +45,7 @@ def intent_of(action: Action, status: str, overwrite: bool) -> Intent:
     if action is Action.WAIT:
         return Intent(LEAVE, "for another processor" if status == STOPPED else "running in another job", shown)
     if action is Action.RESUME:
-        reasons = {DONE: "larger budget", PAUSED: "paused, unless the tuning prunes it", PRUNED: "paused"}
+        reasons = {DONE: "larger budget", PRUNED: PAUSED}
         return Intent(CONTINUE, reasons.get(status, status), shown)
     if status == WAITING:
         return Intent(START)

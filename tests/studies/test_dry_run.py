@@ -123,6 +123,17 @@ def test_counts_that_depend_on_the_tuning_are_bounds():
     assert set(foreseen_and_made(pruning)[0]) == {"reuse: complete", "reuse: pruned"}
 
 
+@pytest.mark.slow
+def test_runs_that_may_be_pruned_count_only_in_the_upper_bound(capsys):
+    methods = {"Plain": {"grid": {"local.lr": [0.001, 0.002, 0.003, 0.004, 0.005]}}}
+    study = STUDY | {"methods": methods, "budget": {"rounds": 12}, "tuning": {"prune": True}}
+    made_by(study, stop_at=3)
+    reasons = [each.reason for each in fedsim.compare(study, out=OUT, dry_run=True).runs.values()]
+    assert reasons == [*["paused, unless the tuning prunes it"] * 2, "stopped", "new", "new"]
+    assert main(["list", "out"]) == 0
+    assert " ".join(capsys.readouterr().out.split()).count("Plain tuning 0 0 1 0 2-4") == 2
+
+
 def test_the_command_checks_a_study_and_creates_no_folder(capsys):
     Path("s.yaml").write_text(str(STUDY | {"methods": {"Plain": {}}}))
     with unchanged():

@@ -125,10 +125,13 @@ class StoredStudy:
 
 
 def plan_statuses(plan: StudyPlan, folder: Path, names: Iterable[str] | None = None) -> dict[str, str]:
-    """Return the status of each run of a plan, or of the named ones. A pruned run is done, and a paused one waits."""
+    """Return the status of each run of a plan, or of the named ones.
+
+    A pruned run is done. A paused one is waiting once it is certain to go on.
+    """
     paths = {name: folder / name for name in (plan.runs if names is None else names)}
     found, pruned = statuses_of(paths.values()), {run for each in plan.methods for run in each.pruned}
-    statuses = {}
+    statuses, prunable = {}, {run for each in plan.methods for run in each.prunable}
     for name, path in paths.items():
         statuses[name] = found[path]
         if name in plan.replaced and plan.replaced[name] == result_stamp(path):
@@ -136,7 +139,7 @@ def plan_statuses(plan: StudyPlan, folder: Path, names: Iterable[str] | None = N
         elif name in pruned and found[path] not in (WAITING, RUNNING):
             statuses[name] = DONE
         elif found[path] in (PAUSED, PRUNED):
-            statuses[name] = WAITING
+            statuses[name] = PAUSED if name in prunable else WAITING
     return statuses
 
 

@@ -49,6 +49,11 @@ class MethodPlan:
         """The runs of all trials."""
         return [run for runs in self.trials.values() for run in runs]
 
+    @property
+    def prunable(self) -> list[str]:
+        """The runs that may still be pruned if they are paused."""
+        return self.tuning if self.unchosen and not self.pruned else []
+
 
 @dataclass(frozen=True)
 class StudyPlan:

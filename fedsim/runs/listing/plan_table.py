@@ -12,6 +12,7 @@ from rich.cells import cell_len
 
 from fedsim.core.errors import one_line
 from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
+from fedsim.runs.pause_marks import PAUSED
 from fedsim.runs.status import STATUSES, WAITING
 
 NARROWEST = 10
@@ -36,11 +37,12 @@ def plan_table(
         uncertain: how many of the unchosen runs may not have to be made, by label.
         last_stage: the name of the stage with the final runs.
     """
-    columns = [*STATUSES[:-1], *sorted(set(statuses.values()) - set(STATUSES)), WAITING]
+    columns = [*STATUSES[:-1], *sorted(set(statuses.values()) - {*STATUSES, PAUSED}), WAITING]
     fewer = Counter(uncertain)
 
     def counts(runs: Iterable[str], least: int, most: int) -> list[str]:
         found = Counter(statuses[run] for run in set(runs))
+        most += found[PAUSED]  # the tuning may prune them
         return [*(str(found[each]) for each in columns[:-1]), bounds(found[WAITING] + least, found[WAITING] + most)]
 
     rows, case = [["method", "stage", *columns, "best so far"]], ""
