@@ -134,6 +134,8 @@ def show(group: str | None = None, format: str = "plain") -> int:
         return 0
     if group is not None and group not in GROUPS:
         if not (folder / group).is_dir():
+            if not group.isidentifier():
+                raise ConfigError(f"{group}: no such directory; give a group, or the folder of a study that has begun")
             raise ConfigError(f"{group}: unknown group, {suggest(group, GROUPS)}")
         check_choice("format", format, ["plain"])
         from fedsim.cli.listing import show_folder  # `fedsim run --help` does not need its imports

@@ -40,6 +40,8 @@ def check_form(given: Sequence[str], commands: Sequence[str], figures: Sequence[
         )
     if name == "plot" and first in ("accuracy", "loss"):
         raise ConfigError(f"{first}: is a metric, not a figure; write `fedsim plot time DIR --metric {first}`")
+    if name in ("report", "compare") and "--format html" in " ".join(words).replace("=", " "):
+        raise ConfigError("--format=html: is not printed; write --html, which adds the file report.html")
     methods = list(takewhile(METHOD_NAMES.__contains__, words))
     if name == "compare" and len(methods) > 1:
         sweep = f"fedsim run -m strategy={','.join(methods)}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -13,7 +12,7 @@ from fedsim.legacy.migrations import FORMAT, format_of
 from fedsim.runs.grouping.stored_study import Contents, StoredStudy, contents_of, plan_statuses
 from fedsim.runs.grouping.study_plan import FINAL, TUNING
 from fedsim.runs.listing.best_so_far import best_so_far, legend
-from fedsim.runs.listing.plan_table import plan_table, totals_text, wrapped
+from fedsim.runs.listing.plan_table import plan_table, print_text, totals_text, wrapped
 from fedsim.runs.loading import load_runs, print_warning, without_results
 from fedsim.runs.results import Run, read_mapping
 from fedsim.runs.settings import record_of
@@ -29,8 +28,7 @@ def show_folder(directory: str) -> int:
     blocks = [_study_lines(each) for each in found.studies]
     if statuses:
         blocks.insert(0, [*_run_lines(statuses), totals_text(statuses.values()), *_error_lines(statuses)])
-    encoding = sys.stdout.encoding or "utf-8"
-    print("\n\n".join(map("\n".join, blocks)).encode(encoding, "backslashreplace").decode(encoding))
+    print_text("\n\n".join(map("\n".join, blocks)))
     return 0
 
 

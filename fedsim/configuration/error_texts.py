@@ -118,6 +118,8 @@ def unknown_key(
     section, _, name = key.rpartition(".")
     if name in GROUPS:
         return f"{override}: unknown key, did you mean {name}={value}?"
+    if _letters(key) == "dryrun":
+        return f"{override}: is no setting; write --dry-run, or in Python dry_run=True"
     group = key.partition(".")[0]
     similar = similar_name(name, names)
     if len(names) > MAXIMUM_LISTED:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
@@ -9,14 +10,14 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.listing.best_so_far import best_so_far, legend
-from fedsim.runs.listing.plan_table import by_label, plan_table
+from fedsim.runs.listing.plan_table import plan_table, undecided_runs
 from fedsim.runs.pause_marks import PAUSED, pause_status
 from fedsim.runs.status import DONE, WAITING, statuses_of
 from fedsim.studies.cluster import ClusterLaunch
-from fedsim.studies.jobs import job_versions, other_versions, waiting_text
+from fedsim.studies.jobs import conflict_text, job_versions, other_versions
 from fedsim.studies.longer import shorter_runs
 from fedsim.studies.plan import Plan
-from fedsim.studies.run_cache import DryCache
+from fedsim.studies.run_cache import DryCache, trial_key
 from fedsim.studies.stage_runs import Launcher, StageRuns
 from fedsim.studies.stages import Stages
 from fedsim.sweeps.checks import RunChecks, print_alike_once
@@ -36,7 +37,8 @@ def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_cha
     stages = Stages(plan, folder, launch, allow_changes)
     stages.cache = cache = DryCache(plan, folder, allow_changes)
     if others := other_versions(folder, job_versions(cache.versions())):
-        print_warning(waiting_text(folder, others))
+        print_warning(f"{conflict_text(folder, others)}; this one would wait, and repeat that job's later runs, too")
+        cache.waits = True
     begun = stages.begin()
     foreseen = stages.planner.foresee()
     pruned = {folder / run for each in foreseen.methods for run in each.pruned}
@@ -50,11 +52,9 @@ def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_cha
             )
     statuses = {name: each.status for name, each in intents.items()}
     best = best_so_far(foreseen, lambda name: cache.location(folder / name) or folder / name, statuses)
-    uncertain = _may_be_stored(foreseen, plan, cache, found)
+    uncertain = _may_be_stored(foreseen, begun.tuning, cache.spare_runs(found, plan.study.seeds))
     table = [plan_table(foreseen, statuses, best, uncertain), *legend(foreseen, statuses, best)]
-    unchosen = sum(each.unchosen for each in foreseen.methods)
-    undecided = unchosen - sum(uncertain.values()), unchosen + sum(each.possible for each in foreseen.methods)
-    forecast = Forecast(given_folder, intents, undecided, "\n".join(table))
+    forecast = Forecast(given_folder, intents, undecided_runs(foreseen, uncertain), "\n".join(table))
     forecast.print()
     return forecast
 
@@ -88,9 +88,13 @@ def _intents(
     print_alike_once(doubts)
 
 
-def _may_be_stored(foreseen: StudyPlan, plan: Plan, cache: DryCache, planned: Collection[Path]) -> dict[str, int]:
+def _may_be_stored(plan: StudyPlan, tuning: StageRuns, spare: Counter[str]) -> dict[str, int]:
     """Return the most final runs of each method that exist already, if its tuning chooses earlier values again."""
-    spare = [run for path, run in cache.final_runs().items() if path not in planned and run.seed in plan.study.seeds]
-    if plan.rerun:
-        spare = []
-    return {label: min(len(spare), sum(each.unchosen for each in folds)) for label, folds in by_label(foreseen).items()}
+    placed, found = tuning.placed(), Counter[str]()
+    for each in plan.methods:
+        trials = [placed[tuning.folder.parent / name] for name in each.tuning]
+        counts = [spare[trial_key(run.config, run.choices)] for run in trials]
+        if each.possible:  # the grid may grow to any values
+            counts = list(spare.values())
+        found[each.label] += min(each.unchosen, max(counts, default=0))
+    return found

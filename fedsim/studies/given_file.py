@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 from collections.abc import Mapping, Sequence
@@ -21,7 +22,7 @@ from fedsim.studies.values import plain
 GIVEN_FILES = ("study.yaml", "study.given.yaml")
 """The second name is for a folder in which the first is the user's own file."""
 
-COMMIT = "# git commit: "
+COMMIT, OVERRIDES = "# git commit: ", "# overrides: "
 
 
 class GivenStudy(NamedTuple):
@@ -41,8 +42,9 @@ class GivenStudy(NamedTuple):
         before = read_text(path) if path.exists() else ""
         commits = [line for line in before.splitlines() if line.startswith(COMMIT)]
         if makes_runs:
-            commits += _commit_lines(folder)
-        lines = [f"# study: {self.source or 'a mapping in Python'}", f"# overrides: {shlex.join(self.overrides)}"]
+            present = _commit_lines(folder)
+            commits = [line for line in commits if line not in present] + present
+        lines = [f"# study: {self.source or 'a mapping in Python'}", f"{OVERRIDES}{shlex.join(self.overrides)}"]
         # By character, because `one_line` shortens a long text.
         comments = ["".join(map(one_line, line)).rstrip() for line in (*lines, *commits)]
         content = plain(self.content)
@@ -50,6 +52,19 @@ class GivenStudy(NamedTuple):
         if text != before:
             with output(folder, path.name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
+
+
+def warn_of_missing_overrides(path: Path, given: Sequence[str]) -> None:
+    """Warn if a stored study is run again without the overrides that it had."""
+    if path.name in GIVEN_FILES:
+        keys = {"out", "overwrite", *(each.partition("=")[0] for each in given)}
+        with contextlib.suppress(OSError, ValueError):  # the user has written or edited the file
+            lines = [
+                line.removeprefix(OVERRIDES) for line in read_text(path).splitlines() if line.startswith(OVERRIDES)
+            ]
+            words = [word for line in lines for word in shlex.split(line) if not word.startswith("hydra")]
+            if missing := [word for word in words if word.partition("=")[0] not in keys]:
+                print_warning(f"{path}: was run with {shlex.join(missing)}; add this to repeat the same study")
 
 
 def _commit_lines(folder: Path) -> list[str]:

@@ -57,10 +57,10 @@ def other_versions(folder: Path, versions: Mapping[str, str]) -> dict[Path, set[
     return found
 
 
-def waiting_text(folder: Path, others: Mapping[Path, set[str]]) -> str:
-    """Return the line about some :func:`other_versions`."""
+def conflict_text(folder: Path, others: Mapping[Path, set[str]]) -> str:
+    """Return the beginning of a line about some :func:`other_versions`."""
     names = ", ".join(sorted(set().union(*others.values())))
-    return f"{folder}: an earlier job is using another version of {names}; this one waits until that job has ended"
+    return f"{folder}: an earlier job is using another version of {names}"
 
 
 @contextlib.contextmanager
@@ -80,7 +80,7 @@ def taking_turns(folder: Path, versions: Mapping[str, str]) -> Iterator[None]:
                     if not _is_alive(path):  # that of a killed job
                         path.unlink(missing_ok=True)
         if others:
-            print_warning(waiting_text(folder, others))
+            print_warning(f"{conflict_text(folder, others)}; this one waits until that job has ended")
         while any(map(_is_alive, others)):
             time.sleep(WAIT_SECONDS)
         yield

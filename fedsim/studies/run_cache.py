@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import count
 from pathlib import Path
@@ -47,6 +47,11 @@ __all__: list[str] = []
 def _settings_key(config: Mapping[str, Any], choices: Mapping[str, Any]) -> str:
     """Return a key that is equal for runs whose settings differ at most in the places of their inputs."""
     return f"{config_sha256(without_places(config))} {choices.get('strategy')}"
+
+
+def trial_key(config: Mapping[str, Any], choices: Mapping[str, Any]) -> str:
+    """Return a key that a tuning run shares with the final runs of its values."""
+    return _settings_key({**config, "seed": 0}, choices)
 
 
 def _content_key(config: Mapping[str, Any], choices: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
@@ -145,6 +150,8 @@ class RunCache:
         self.inputs.forget_data()
         self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
         self._named_values: set[str] = set()
+        self.has_returned = False
+        """Whether runs have come back from ``.outdated``."""
         self.kept: set[Path] = set()
         """The runs with changed inputs that ``allow_changes`` has let the study use."""
 
@@ -189,11 +196,12 @@ class RunCache:
         return successor.has_its_data and not (difference.edits or difference.files or lacks_definitions)
 
     def _exchange(self, outdated: Mapping[Path, Sequence[str]]) -> None:
-        outdated = {path: names for path, names in outdated.items() if not is_written(path)}
+        outdated = {path: names for path, names in outdated.items() if not self._must_stay(path)}
         lost = Counter(map(self._settings_in, outdated))
         self._set_aside(outdated)
         self._stored = {path: run for path, run in self._stored.items() if path not in outdated}
         returned = [] if self._rerun else [path for stage in (TUNING, FINAL) for path in self._bring_back(stage)]
+        self.has_returned |= bool(returned)
         repeated = lost - Counter(map(self._settings_in, returned))
         self._announce(outdated, returned, repeated.total())
 
@@ -212,6 +220,9 @@ class RunCache:
         for folder in {path.parent for path in (*outdated, *returned)}:
             Index(folder, []).write()
         announce(self._folder, outdated, len(returned), repeated)
+
+    def _must_stay(self, path: Path) -> bool:
+        return is_written(path)
 
     def _is_taken(self, path: Path) -> bool:
         location = self.location(path)
@@ -300,15 +311,23 @@ class DryCache(RunCache):
         super().__init__(plan, folder, allow_changes)
         self.moved: dict[Path, Path | None] = {}
         """The :meth:`location` of each folder that would lose or get a run."""
+        self.waits = False
+        """Whether the study would begin only after another job has ended."""
         self._edits: dict[tuple[Path, str], Sequence[str]] = {}
 
     def edits_of(self, run: PlannedRun, stage: Path) -> Sequence[str]:
         """Return the changed inputs for which a stored run with the same settings would be set aside."""
         return self._edits.get((stage, _settings_key(run.config, run.choices)), ())
 
-    def final_runs(self) -> dict[Path, Run]:
-        """Return the stored runs that the final stage would have."""
-        return {path: run for path, run in self._stored.items() if path.parent.name == FINAL}
+    def spare_runs(self, planned: Collection[Path], seeds: Collection[int]) -> Counter[str]:
+        """Count the final runs with these seeds that could be reused, but are not ``planned``, by :func:`trial_key`."""
+        runs = [run for path, run in self._stored.items() if path.parent.name == FINAL and path not in planned]
+        usable = [run for run in runs if run.seed in seeds and not self._rerun]
+        return Counter(trial_key(run.config, run.manifest["choices"]) for run in usable)
+
+    @override
+    def _must_stay(self, path: Path) -> bool:
+        return not self.waits and super()._must_stay(path)
 
     @override
     def location(self, path: Path) -> Path | None:

@@ -105,7 +105,7 @@ class Stages:
         record.write(self.folder)  # a study that is stopped may have results, too
         self._store(foreseen)
         if given is not None:
-            given.write(self.folder, makes_runs=not self._is_done(foreseen))
+            given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         self.failed += tuning_runs.failed.values()

@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedsim.core.errors import one_line
-from fedsim.report import printable
-from fedsim.runs.listing.plan_table import bounds, wrapped
+from fedsim.runs.listing.plan_table import bounds, print_text, wrapped
 from fedsim.runs.pause_marks import PAUSED, PRUNED
 from fedsim.runs.status import DONE, FAILED, STOPPED, WAITING
 from fedsim.sweeps.members import Action
@@ -95,7 +94,7 @@ class Forecast:
 
     def print(self) -> None:
         """Print the table and the reasons."""
-        print(printable(str(self)))
+        print_text(str(self))
 
 
 def unused_folder() -> Path:

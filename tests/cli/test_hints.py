@@ -82,6 +82,9 @@ def test_a_study_gets_the_hints(capsys: pytest.CaptureFixture[str]) -> None:
 
 FORMS = {
     "status": "`fedsim list DIR`",
+    "list runs/new": "no such directory",
+    "run -m dry_run=true": "--dry-run",
+    "report 'my study' --format html": "write --html",
     "reprot": "`fedsim report`",
     "rounds=3": "`fedsim run rounds=3`",
     "plot 'my study'": "`fedsim plot time 'my study'`",

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import pickle
 import subprocess
 import sys
+from types import ModuleType
 
 import pytest
 
 from fedsim.runs.provenance.code.digest import Digest
-from fedsim.runs.provenance.code.given_code import given_definitions, giving
+from fedsim.runs.provenance.code.given_code import given_code, given_definitions, giving
 from fedsim.runs.provenance.stored_files import CodeVersion
 
 IMPORTS = """
@@ -32,6 +34,10 @@ VALUES = [
     "V = {'a': ?}.values()",
     "V = {'a', 'b', 'c', '?'}",
     "V = random.Random(?)",
+    "np.random.seed(?); V = np.random.normal",
+    "import scipy.stats; np.random.set_bit_generator(np.random.MT19937()); V = scipy.stats.norm(?)",
+    "import pydantic\nclass Config(pydantic.BaseModel): rate: int = 0\nV = Config(rate=?)",
+    "import networkx; V = networkx.path_graph(?)",
     "V = np.random.default_rng(?)",
     "V = torch.Generator().manual_seed(?)",
     "V = torch.zeros(2, requires_grad=? > 1)",
@@ -66,9 +72,11 @@ VALUES = [
 
 
 def defined(source):
-    names = {"__name__": "__main__"}
-    exec(f"{IMPORTS}\n{source}\ndef used(): return V", names)
-    return names["used"]
+    script = ModuleType("__main__")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "__main__", script)
+        exec(f"{IMPORTS}\n{source}\ndef used(): return V", vars(script))
+    return script.used
 
 
 def hashed(source):
@@ -106,6 +114,16 @@ def test_a_slice_among_the_constants_counts():
 )
 def test_docstrings_do_not_count(source):
     assert len({hashed(source.replace("?", text)) for text in ("", "'Aply.'", "'Apply.'", "# why")}) == 1
+
+
+def test_reading_a_graph_is_no_edit():
+    source = "import networkx; V = networkx.path_graph(3)"
+    assert hashed(source) == hashed(f"{source}; V.edges")
+
+
+def test_a_cached_function_is_sent():
+    with giving({"used": defined("@functools.cache\ndef V(n): return n and V(n - 1) + 2")}):
+        assert pickle.loads(given_code().pickled)["used"]()(3) == 6
 
 
 def test_loggers_streams_and_the_global_generator_do_not_count():

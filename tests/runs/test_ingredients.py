@@ -109,6 +109,9 @@ MODULE = """
 import argparse, json, pathlib
 from fedsim.strategies.fedavg import FedAvg
 args = argparse.Namespace(**json.loads(pathlib.Path("flags.json").read_text()))
+import collections, numpy, omegaconf
+hydra, scalar = omegaconf.OmegaConf.create({"lr": args.lr, "later": "???"}), numpy.float32(args.lr)
+named = collections.namedtuple("Named", "lr key")(args.lr, args.key)
 class Proxy:
     __dict__ = property(lambda self: 1 / 0)
 unbound = Proxy()
@@ -134,7 +137,8 @@ def test_numbers_in_modules_are_compared_and_texts_are_not_stored():
     assert Difference(run, planned("strategy._target_=made_of.Ours")).values == {}  # after more constructors
     flags = {"lr": 0.2, "on": False, "clip": 1, "steps": [*range(19), 0], "new": 1}
     difference = Difference(run, with_flags(**flags, key="other", words=0))
-    assert set(difference.values) == {f"made_of.args.{name}" for name in flags}
+    names = [*(f"args.{name}" for name in flags), "hydra.lr", "scalar", "named.lr"]
+    assert set(difference.values) == {f"made_of.{name}" for name in names}
     assert (difference.values["made_of.args.lr"], difference.inputs()) == (("0.1", "0.2"), [])
     large = stored(with_flags())
     assert "secret" not in json.dumps([run.manifest, large.manifest])

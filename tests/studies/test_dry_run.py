@@ -114,6 +114,7 @@ def test_counts_that_depend_on_the_tuning_are_bounds():
 
     assert foreseen_and_made(tuned([0.001, 0.01])) == ({"start: new": 2}, (1, 1))
     assert foreseen_and_made(tuned([0.001, 0.002, 0.01]))[1] == (0, 1)  # the winner stays
+    assert foreseen_and_made(tuned([0.001, 0.01]), "clients=3")[1] == (1, 1)
     assert foreseen_and_made(tuned([0.0001, 0.0003], extend=2))[1] == (0, 3)
     pruning = tuned([0.0004, 0.0005, 0.0006, 0.0007, 0.0008, 0.0009], prune=True)
     foreseen_and_made(pruning)
@@ -132,6 +133,25 @@ def test_runs_that_may_be_pruned_count_only_in_the_upper_bound(capsys):
     assert reasons == [*["paused, unless the tuning prunes it"] * 2, "stopped", "new", "new"]
     assert main(["list", "out"]) == 0
     assert " ".join(capsys.readouterr().out.split()).count("Plain tuning 0 0 1 0 2-4") == 2
+
+
+@pytest.mark.slow
+def test_cases_that_share_a_tuning_count_its_final_runs_once():
+    methods = {"Plain": {"grid": {"local.lr": [0.01, 0.1]}}, "FedBuff": {"strategy": "fedbuff"}}
+    assert foreseen_and_made(STUDY | {"methods": methods, "vary": {"strategy.buffer_size": [1, 2]}})[1] == (1, 1)
+
+
+@pytest.mark.slow
+def test_a_stored_study_names_the_overrides_that_it_had(capsys):
+    made_by(STUDY | {"methods": {"Plain": {}}}, "clients=3", "rounds=2")
+    fedsim.compare(OUT / "study.yaml", "rounds=2", dry_run=True)
+    assert "study.yaml: was run with clients=3; add this" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_sweep_takes_one_value_of_a_setting_that_its_section_lacks():
+    (run,) = fedsim.sweep(*WORDS, "schedule=cosine", "schedule.warmup=2", "hydra/launcher=basic", out=OUT)
+    assert run.setting("schedule.warmup") == 2
 
 
 def test_the_command_checks_a_study_and_creates_no_folder(capsys):

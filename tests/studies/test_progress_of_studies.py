@@ -193,7 +193,8 @@ def test_the_folder_has_the_given_study_and_the_commits_of_its_runs(start):
     text, commit = (OUT / "study.yaml").read_text(), git("rev-parse", "HEAD")
     assert yaml.safe_load(text) == STUDY
     assert "# overrides: seed=3\n" in text
-    assert re.findall(r"# git commit: (.*) \(", text) == [commit, f"{commit}, with uncommitted changes"]
+    commits = re.findall(rf"# git commit: (.*) \({Path.cwd().name}", text)  # a clone's strategies have a line, too
+    assert commits == [commit, f"{commit}, with uncommitted changes"]
     assert not Path("called").exists()
     git("commit", "--allow-empty", "-m", "second")
     start(None, "seed=3")

@@ -79,7 +79,7 @@ class StoredStudy:
             return "Unfinished study of an earlier release: an unknown number of final runs is missing."
         total = len(self._statuses)
         if self.plan:
-            total += sum(each.unchosen for each in self.plan.methods)
+            total += sum(each.unchosen for each in self.plan.undecided)
         missing = total - list(self._statuses.values()).count(DONE)
         if self.finished and not missing:
             return ""

@@ -83,6 +83,11 @@ class StudyPlan:
         """All runs that have a folder. Two methods may share one."""
         return list(dict.fromkeys(run for each in self.methods for run in (*each.tuning, *each.final)))
 
+    @property
+    def undecided(self) -> list[MethodPlan]:
+        """The methods whose tuning has not ended. One that ``vary`` does not affect has the same runs in all cases."""
+        return list({(each.scenario, *each.tuning): each for each in self.methods if each.unchosen}.values())
+
     @classmethod
     def read(cls, folder: Path) -> StudyPlan:
         """Return the plan in a folder; raise a ConfigError if it is missing or damaged."""

@@ -42,6 +42,8 @@ def best_so_far(
 def legend(plan: StudyPlan, statuses: Mapping[str, str], best: Mapping[tuple[str, str], str]) -> list[str]:
     """Return the lines that explain a table with these values."""
     notes = []
+    if sum(len({*each.tuning, *each.final}) for each in plan.methods) > len(plan.runs):
+        notes.append("The total counts the runs that rows share once.")
     if pruned := {run for each in plan.methods for run in each.pruned if statuses.get(run) == DONE}:
         notes.append(f"Done includes {len(pruned)} pruned.")
     if any(each.unchosen and best[each.label, TUNING] for each in plan.methods):

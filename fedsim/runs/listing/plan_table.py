@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -57,9 +58,14 @@ def plan_table(
             name = ""
         cells = counts((run for each in folds for run in each.final), unchosen - fewer[label], unchosen)
         rows.append([name, last_stage, *cells, best.get((label, FINAL), "")])
-    unchosen, possible = sum(each.unchosen for each in plan.methods), sum(each.possible for each in plan.methods)
-    rows.append(["total", "", *counts(plan.runs, unchosen - fewer.total(), unchosen + possible), ""])
+    rows.append(["total", "", *counts(plan.runs, *undecided_runs(plan, fewer)), ""])
     return "\n".join(_lines([list(map(one_line, row)) for row in rows]))
+
+
+def undecided_runs(plan: StudyPlan, uncertain: Mapping[str, int]) -> tuple[int, int]:
+    """Return the least and the most runs that have no folder yet; ``uncertain`` as for :func:`plan_table`."""
+    unchosen, labels = sum(each.unchosen for each in plan.undecided), {each.label for each in plan.undecided}
+    return unchosen - sum(uncertain[each] for each in labels), unchosen + sum(each.possible for each in plan.undecided)
 
 
 def bounds(least: int, most: int) -> str:
@@ -70,6 +76,12 @@ def bounds(least: int, most: int) -> str:
 def wrapped(text: str) -> list[str]:
     """Return a text as lines of the terminal."""
     return textwrap.wrap(one_line(text), shutil.get_terminal_size((100, 24)).columns, break_on_hyphens=False)
+
+
+def print_text(text: str) -> None:
+    """Print a text, with escapes for the characters that the terminal lacks."""
+    encoding = sys.stdout.encoding or "utf-8"
+    print(text.encode(encoding, "backslashreplace").decode(encoding))
 
 
 def by_label(plan: StudyPlan) -> dict[str, list[MethodPlan]]:

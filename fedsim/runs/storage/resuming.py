@@ -134,6 +134,8 @@ def _allowed(difference: Difference, stopped: Run, identity: Mapping[str, Any], 
         how = "allow_changes=True, like --allow-changes"
         if identity["choices"] and out is not None:
             how = f"{resume_command(out)} --allow-changes"
+            if difference.settings.settings:
+                how += ", with the same overrides"
         raise ConfigError(
             f"{out}: code or environment have changed since it was started ({'; '.join(changed)}), so its results may "
             f"not be reproducible; {advice}to continue nevertheless: {how}"

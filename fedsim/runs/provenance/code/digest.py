@@ -14,6 +14,8 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, MappingView
 from enum import Enum
+from functools import cached_property
+from inspect import getattr_static
 from itertools import pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -30,8 +32,8 @@ PLAIN = (bool, int, float, complex, str, bytes, type(None), type(...))
 _BOOKKEEPING = {"__module__", "__doc__", "__firstlineno__", "__slotnames__", "_abc_impl", "__dataclass_fields__"}
 """Attributes that do not change what is computed, or that Python adds when a class is used."""
 
-_GLOBAL_GENERATOR = vars(random)["random"].__self__
-"""What ``from random import choice`` refers to. Each process seeds it anew."""
+_WITH_ADDRESSES = {"_fedsim_calls", "__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"}
+"""Attributes that are derived from the others, and differ in each process."""
 
 
 def has_file(value: Any) -> bool:
@@ -94,7 +96,7 @@ class Digest:
                 self.classes.append(value)
             elif not is_users(value):
                 return str(value.__module__), value.__qualname__
-            return value.__name__, type(value), value.__bases__, *written_members(value)
+            return value.__name__, type(value), value.__bases__, *_by_name(dict(written_members(value)))
         if isinstance(value, FunctionType):
             return _function_parts(value)
         if isinstance(value, CodeType):
@@ -197,13 +199,20 @@ def _content(value: Any) -> tuple[Any, ...]:
         return factory, *items
     if isinstance(value, Enum):  # its pickle has only its name
         return kind, value.name, value.value
-    if value is _GLOBAL_GENERATOR or is_output(value):
+    if _is_global_generator(value) or is_output(value):
         return ()
     if is_fedsim(str(kind.__module__)):  # without defaults, so that a field of a later release repeats no run
         return kind, _by_name(
             {key: each for key, each in attributes_of(value).items() if each is not getattr(kind, key, ...)}
         )
     return _reduced(value)
+
+
+def _is_global_generator(value: Any) -> bool:
+    """Return whether each process seeds a generator anew. ``random.choice`` and SciPy's distributions refer to one."""
+    if isinstance(value, np.random.RandomState) and value is getattr(np.random.random, "__self__", None):
+        return np.random.get_bit_generator().seed_seq is not None  # None after `np.random.seed`, whose seed counts
+    return value is vars(random)["random"].__self__
 
 
 def _reduced(value: Any) -> tuple[Any, ...]:
@@ -218,10 +227,16 @@ def _reduced(value: Any) -> tuple[Any, ...]:
         return kind, getattr(value, "__module__", None), reduced, _by_name(attributes_of(value))
     create, arguments, state, items, pairs, *_ = *reduced, None, None, None
     if type(state) is dict:
+        if not is_users(kind):  # reading `graph.edges` of NetworkX is no edit
+            state = {
+                key: each
+                for key, each in state.items()
+                if not isinstance(getattr_static(kind, key, None), cached_property)
+            }
         state = _by_name(state)
     return kind, create, arguments, state, tuple(items or ()), tuple(pairs or ())
 
 
 def _by_name(attributes: Mapping[Any, Any]) -> tuple[Any, ...]:
-    names = attributes.keys() - _BOOKKEEPING - {"_fedsim_calls"}  # this note of a constructor's call has addresses
+    names = attributes.keys() - _BOOKKEEPING - _WITH_ADDRESSES
     return tuple((name, attributes[name]) for name in sorted(names, key=str))

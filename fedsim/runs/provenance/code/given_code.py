@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import io
 import pickle
 import sys
@@ -17,7 +18,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.runs.provenance.code.digest import Digest
+from fedsim.runs.provenance.code.digest import Digest, has_file
 from fedsim.runs.provenance.stored_files import CodeVersion
 
 
@@ -83,15 +84,22 @@ def _definition(value: Any, digest: Digest) -> Definition:
 
 def _pickled(value: Any) -> bytes:
     cloudpickle: Any = import_module("cloudpickle")
+    cached_function: Any = type(functools.cache(len))
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: Any) -> Any:
+            if type(value) is cached_function and not has_file(value):  # a pickle has only its name
+                return _cached, (value.__wrapped__, value.cache_parameters())
             # The fields of a dataclass are compared with this object by identity.
             is_missing = value is dataclasses.MISSING
             return (getattr, (dataclasses, "MISSING")) if is_missing else super().reducer_override(value)
 
     Pickler(file := io.BytesIO()).dump(value)
     return file.getvalue()
+
+
+def _cached(function: Any, parameters: Mapping[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
 
 
 def given_code() -> GivenCode | None:

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Mapping
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from fedsim.core.import_record import TEXTS
 from fedsim.core.introspection import is_fedsim, is_users
 from fedsim.core.snapshot import imported_text
@@ -86,14 +88,27 @@ def _short(value: Any) -> str:
 
 
 def _values(prefix: str, variables: Mapping[Any, Any], depth: int = 3) -> Iterator[tuple[str, Any]]:
-    for key, value in variables.items():
+    for key, given in variables.items():
         if not isinstance(key, str) or key.startswith("_"):  # caches and counters
             continue
+        value = _ordinary(given)
         if type(value) in _PLAIN or (type(value) in (list, tuple) and all(type(each) in _PLAIN for each in value)):
             yield f"{prefix}.{key}", value
         elif depth > 1 and type(value) is not FunctionType:
             inner = vars(value) if isinstance(value, type) and is_users(value) else parts_of(value)
             yield from _values(f"{prefix}.{key}", inner, depth - 1)
+
+
+def _ordinary(value: Any) -> Any:
+    """Return a mapping, a list or a number in place of the other forms that configurations have."""
+    kind = type(value)  # `isinstance` would see through a proxy
+    if issubclass(kind, tuple) and hasattr(kind, "_asdict"):
+        return value._asdict()
+    if issubclass(kind, np.generic):
+        return value.item()
+    if (omegaconf := sys.modules.get("omegaconf")) and issubclass(kind, omegaconf.Container):
+        return omegaconf.OmegaConf.to_container(value)  # without resolving it, which would run resolvers
+    return value
 
 
 def lost_value(of_script: Mapping[str, str]) -> str:
