@@ -163,8 +163,8 @@ class RunCache:
         """Return the hash of each input. A key is its name, which may be followed by a tab and how it is read."""
         found: dict[str, str] = {}
         for each in self._planned:
-            found |= {name: version.statements for name, version in each.code.items()}
-            found |= {name: str(each.strategy(name)) for name in strategy_hashes(each.identity, "defining")}
+            strategies = {name: each.strategy(name) for name in strategy_hashes(each.identity, "defining")}
+            found |= {name: version.statements for name, version in (strategies | each.code).items() if version}
             reading = _data_settings(each.config)
             for key, path in each.identity["files"].items():
                 found[f"{path}\t{key} {reading}"] = str(each.files.get(key))

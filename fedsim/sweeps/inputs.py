@@ -18,10 +18,11 @@ from fedsim.runs import Run
 from fedsim.runs.limits import has_final_state
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.prepare import starting_model
-from fedsim.runs.provenance.code.strategy_files import present_statements
+from fedsim.runs.provenance.code.strategy_files import present_strategy
 from fedsim.runs.provenance.identity import config_sha256, data_identity, identify, initial_identity
 from fedsim.runs.provenance.ingredients import Identity, Ingredients
 from fedsim.runs.provenance.record import RecordMaker
+from fedsim.runs.provenance.stored_files import CodeVersion
 from fedsim.runs.storage.resuming import stored_kernel
 from fedsim.sweeps.shared_data import with_shared_data
 
@@ -118,11 +119,11 @@ class Planned(Ingredients):
         return {**self.identity, **record, "config_sha256": config_sha256(self.config)}
 
     @override
-    def strategy(self, name: str) -> str | None:
+    def strategy(self, name: str) -> CodeVersion | None:
         snapshot = current_snapshot()
         if snapshot is not None and snapshot.imported is not None:  # this process makes the run
             return super().strategy(name)
-        return present_statements(name)  # a notebook may have loaded an earlier text than the run's process will
+        return present_strategy(name)  # a notebook may have loaded an earlier text than the run's process will
 
     @override
     def data(self, stored: Run) -> Iterator[Identity]:

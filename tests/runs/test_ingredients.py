@@ -105,6 +105,12 @@ def test_an_edited_strategy_concerns_the_runs_whose_classes_it_defines(edit_stra
     assert name in origin_warnings({"FedAvg": [runs[0], stored(planned())]})[0]
 
 
+def test_a_python_that_prints_statements_differently_edits_no_strategy(monkeypatch):
+    run = stored(planned())
+    monkeypatch.setattr(Source, "statements", "other")
+    assert Difference(run, planned()).edits == []
+
+
 MODULE = """
 import argparse, json, pathlib
 from fedsim.strategies.fedavg import FedAvg

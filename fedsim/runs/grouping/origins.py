@@ -84,10 +84,10 @@ def _edited_files(groups: Mapping[str, Sequence[Run]], all_runs: Sequence[Run]) 
     # A script that starts one method after the other is among the files of its runs, and differs on purpose.
     of_commands = [run for run in all_runs if not is_from_python(run.config)]
     names = {name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)}
-    first: dict[tuple[str, str], str] = {}
+    first: dict[tuple[str, str], CodeVersion] = {}
     for run, role in product(all_runs, ("defining", "imported")):
-        for name, statements in strategy_hashes(run.manifest, role).items():
-            if first.setdefault((str(run.manifest.get("fedsim")), name), statements) != statements:
+        for name, version in strategy_hashes(run.manifest, role).items():
+            if not first.setdefault((str(run.manifest.get("fedsim")), name), version).matches(version):
                 names.add(name)
     return sorted(names)
 

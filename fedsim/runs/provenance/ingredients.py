@@ -22,11 +22,19 @@ from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.changes import Changes, changes
 from fedsim.runs.provenance.code.hashes import file_version, has_other_fedsim
 from fedsim.runs.provenance.code.imported_files import file_named
-from fedsim.runs.provenance.code.strategy_files import PREFIX, present_statements
+from fedsim.runs.provenance.code.strategy_files import PREFIX, present_strategy
 from fedsim.runs.provenance.identity import PROCESSOR, base_sha256, config_sha256, stored_sha256
 from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.provenance.places import GIVEN_DATA
-from fedsim.runs.provenance.stored_files import PATHS, VALUES, code_versions, entry_of, file_hashes, strategy_hashes
+from fedsim.runs.provenance.stored_files import (
+    PATHS,
+    VALUES,
+    CodeVersion,
+    code_versions,
+    entry_of,
+    file_hashes,
+    strategy_hashes,
+)
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_command
 
@@ -64,10 +72,10 @@ class Ingredients:
         """Return the identity with the record of the settings."""
         return self.identity
 
-    def strategy(self, name: str) -> str | None:
-        """Return the hash of the statements of a file in ``strategies/``; None if it is gone."""
+    def strategy(self, name: str) -> CodeVersion | None:
+        """Return the version of a file in ``strategies/``; None if it is gone."""
         loaded = {**strategy_hashes(self.identity, "defining"), **strategy_hashes(self.identity, "imported")}
-        return loaded.get(name) or present_statements(name)
+        return loaded.get(name) or present_strategy(name)
 
     def data(self, stored: Run) -> Iterator[Identity]:
         """Yield the hashes of the data, for each way in which a stored run may have read them."""
@@ -245,7 +253,8 @@ class Difference:
 
     def _other_strategies(self, role: str) -> list[str]:
         used = strategy_hashes(self._old.identity, role)
-        return [name for name, statements in used.items() if self._new.strategy(name) != statements]
+        present = {name: self._new.strategy(name) for name in used}
+        return [name for name, each in present.items() if each is None or not each.matches(used[name])]
 
     def _unshared_code(self) -> list[str]:
         """Return the code that one run has had at its start, and the other one has not."""

@@ -58,9 +58,10 @@ def code_versions(identity: Mapping[str, Any], with_imported: bool = True) -> di
     }
 
 
-def strategy_hashes(identity: Mapping[str, Any], role: str) -> Mapping[str, str]:
+def strategy_hashes(identity: Mapping[str, Any], role: str) -> dict[str, CodeVersion]:
     """Return the hashes of a run's files in ``strategies/`` that are ``defining`` or ``imported``, by name."""
-    return entry_of(entry_of(identity, STRATEGIES), role)
+    texts = entry_of(entry_of(identity, STRATEGIES), role)
+    return {name: CodeVersion(*str(each).partition(" ")[::2]) for name, each in texts.items()}
 
 
 def stored_files(run: Run) -> list[tuple[str, str, str]]:

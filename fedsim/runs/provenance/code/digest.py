@@ -225,14 +225,11 @@ def _reduced(value: Any) -> tuple[Any, ...]:
         reduced = ""
     if isinstance(reduced, str):  # a global name, as of `torch.float16` or of a cached function
         return kind, getattr(value, "__module__", None), reduced, _by_name(attributes_of(value))
-    create, arguments, state, items, pairs, *_ = *reduced, None, None, None
+    create, arguments, state, items, pairs = [*reduced, None, None, None][:5]
     if type(state) is dict:
         if not is_users(kind):  # reading `graph.edges` of NetworkX is no edit
-            state = {
-                key: each
-                for key, each in state.items()
-                if not isinstance(getattr_static(kind, key, None), cached_property)
-            }
+            cached = {key for key in state if isinstance(getattr_static(kind, key, None), cached_property)}
+            state = {key: each for key, each in state.items() if key not in cached}
         state = _by_name(state)
     return kind, create, arguments, state, tuple(items or ()), tuple(pairs or ())
 

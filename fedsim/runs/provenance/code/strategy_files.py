@@ -13,6 +13,7 @@ from fedsim.core.introspection import modules_of
 from fedsim.core.snapshot import Source, imported_text, read_source
 from fedsim.runs.provenance.code.imported_files import imports_of
 from fedsim.runs.provenance.named_files import file_sha256
+from fedsim.runs.provenance.stored_files import CodeVersion
 
 __all__: list[str] = []
 
@@ -31,7 +32,7 @@ def all_strategies() -> dict[str, str]:
 
 
 def used_strategies(objects: Iterable[Any], imports: Iterable[str]) -> dict[str, Mapping[str, str]]:
-    """Return the hashes of the statements that this process has loaded for a run.
+    """Return the hashes of the texts that this process has loaded for a run.
 
     Args:
         objects: the run's objects. The files with their classes and bases are ``defining``.
@@ -42,7 +43,7 @@ def used_strategies(objects: Iterable[Any], imports: Iterable[str]) -> dict[str,
     for name in names:  # grows
         if name not in hashes and (path := _path_of(name)):
             source = Source(imported_text(str(path)) or path.read_bytes())
-            hashes[name] = source.statements
+            hashes[name] = f"{source.sha256} {source.statements}"  # the second may differ with Python's version
             names += _names_of(imports_of(name, source.text))
     return {
         "defining": {name: each for name, each in hashes.items() if name in defining},
@@ -50,10 +51,12 @@ def used_strategies(objects: Iterable[Any], imports: Iterable[str]) -> dict[str,
     }
 
 
-def present_statements(name: str) -> str | None:
-    """Return the hash of a file as the running command has first read it; None if it is gone."""
-    path = _path_of(name)
-    return read_source(path).statements if path else None
+def present_strategy(name: str) -> CodeVersion | None:
+    """Return the version of a file as the running command has first read it; None if it is gone."""
+    if (path := _path_of(name)) is None:
+        return None
+    source = read_source(path)
+    return CodeVersion(source.sha256, source.statements)
 
 
 def _names_of(modules: Iterable[str]) -> list[str]:
