@@ -30,8 +30,11 @@ def check_form(given: Sequence[str], commands: Sequence[str], figures: Sequence[
     name, *words = given
     if name not in commands:
         raise ConfigError(f"{name}: unknown command; {_command_hint(given, commands)}")
-    if not words or {"-h", "--help"} & set(words):
-        return
+    if words and not {"-h", "--help"} & set(words):
+        _check_arguments(name, words, figures)
+
+
+def _check_arguments(name: str, words: Sequence[str], figures: Sequence[str]) -> None:
     first, shown = words[0], shlex.quote(words[0])
     if name == "plot" and os.path.isdir(first) and first not in figures:
         figure = next((each for each in words[1:2] if each in figures), "time")

@@ -125,9 +125,7 @@ def unknown_key(
     if len(names) > MAXIMUM_LISTED:
         similar = similar_name(name, names, _TYPO)
     meant, elsewhere = _settings_named(key, choice_by_group, present)
-    is_typo = section == "strategy" and similar_name(name, names, _TYPO)
-    is_ours = is_typo or any(each.startswith(("clients", "out", "pool.")) for each in meant) or (similar and not meant)
-    if "strategy.run_config" in present and section in ("", "strategy") and not is_ours:
+    if "strategy.run_config" in present and _may_be_of_app(key, names, similar, meant):
         return f"{override}: unknown key; if it is a setting of the app, write strategy.run_config.{name}={value}"
     meant = [with_remarks(each) for each in meant]
     if (group, key) in elsewhere and group in choice_by_group:
@@ -146,11 +144,22 @@ def unknown_key(
         if section in GROUPS and similar and with_remarks(f"{section}.{similar}") not in meant and not usual_keys(name):
             meant.append(f"{section}.{similar}")
         return f"{override}: unknown key, {_question(meant)}"
-    hint = suggest(name, names)
-    group = re.split("[-_]", group)[0]  # model_depth is probably about the group model
-    lists = f"fedsim list {group}" if group in GROUPS else "fedsim run --help"
-    many = similar is None and len(names) > MAXIMUM_LISTED
-    return f"{override}: unknown key, {f'`{lists}` lists all' if many else hint}"
+    if similar is None and len(names) > MAXIMUM_LISTED:
+        return f"{override}: unknown key, `{_listing_command(key)}` lists all"
+    return f"{override}: unknown key, {suggest(name, names)}"
+
+
+def _may_be_of_app(key: str, names: Collection[str], similar: str | None, meant: Sequence[str]) -> bool:
+    """Return whether an unknown key may belong to a Flower app, given the keys of fedsim that it resembles."""
+    section, _, name = key.rpartition(".")
+    is_typo = section == "strategy" and similar_name(name, names, _TYPO)
+    is_ours = is_typo or any(each.startswith(("clients", "out", "pool.")) for each in meant) or (similar and not meant)
+    return section in ("", "strategy") and not is_ours
+
+
+def _listing_command(key: str) -> str:
+    group = re.split("[-_.]", key)[0]  # model_depth is probably about the group model
+    return f"fedsim list {group}" if group in GROUPS else "fedsim run --help"
 
 
 def _any_of(group: str, names: Sequence[str]) -> str:

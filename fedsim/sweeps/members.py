@@ -153,6 +153,15 @@ def _action_for(
         check_free(path, overwrite=True)
         return Action.REPLACE
     stored = load(path) if complete else load_unfinished(path)
+    return _action_for_stored(assembly, stored, allow_changes, data, warn, offers_redo)
+
+
+def _action_for_stored(
+    assembly: Assembly, stored: Run, allow_changes: bool, data: Mapping[str, Any] | None, warn: Warn, offers_redo: bool
+) -> Action:
+    """Return what a sweep does about the differences between a stored run and the planned one."""
+    path, complete = stored.path, stored.finished
+    assert path is not None
     difference = Difference(stored, Planned.of(assembly, data))
     settings = difference.settings.settings
     can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
