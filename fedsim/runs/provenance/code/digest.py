@@ -211,7 +211,8 @@ def _content(value: Any) -> tuple[Any, ...]:
 def _is_global_generator(value: Any) -> bool:
     """Return whether each process seeds a generator anew. ``random.choice`` and SciPy's distributions refer to one."""
     if isinstance(value, np.random.RandomState) and value is getattr(np.random.random, "__self__", None):
-        return np.random.get_bit_generator().seed_seq is not None  # None after `np.random.seed`, whose seed counts
+        bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+        return bits.seed_seq is not None  # None after `np.random.seed`, whose seed counts
     return value is vars(random)["random"].__self__
 
 
