@@ -115,9 +115,9 @@ def test_own_methods_stand_out_and_never_have_the_colour_of_a_main_method(nine, 
     own = write_run(tmp_path / "a", strategy={"_target_": "mine.FedAvg"})
     rule = write_run(tmp_path / "b", local={"_target_": "mine.Rule"})
     for run in (own, rule):
-        ours, own = plots.metric_against_time({"A": nine["fedavg"], "B": run}).lines
-        assert (ours.get_color(), own.get_color()) == ("#0072B2", "#DC0050")
-        assert own.get_linewidth() > ours.get_linewidth()
+        ours, users = plots.metric_against_time({"A": nine["fedavg"], "B": run}).lines
+        assert (ours.get_color(), users.get_color()) == ("#0072B2", "#DC0050")
+        assert users.get_linewidth() > ours.get_linewidth()
     lines = plots.metric_against_time(dict.fromkeys("ABCDEFGHI", own)).lines
     assert main_colours.isdisjoint(line.get_color() for line in lines)
     rival = write_run(tmp_path / "c", strategy=FEDBUFF, local={"_target_": "mine.Rule"})
