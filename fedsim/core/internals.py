@@ -8,7 +8,7 @@ NAMES = {
     "torch": "_fused_adamw_ _jit_internal _tensor _pack_padded_sequence",
     "torch._C": "_ExcludeDispatchKeyGuard _IncludeDispatchKeyGuard DispatchKeySet _parse_dispatch_key "
     "_jit_get_all_schemas _len_torch_dispatch_stack _len_torch_function_stack _VariableFunctions _nn _fft _linalg "
-    "_special",
+    "_special _are_functorch_transforms_active _has_storage",
     "torch._C._autograd": "_profiler_enabled _top_saved_tensors_default_hooks",
     "torch.Tensor": "_version _backward_hooks _post_accumulate_grad_hooks",
     "torch.autograd.grad_mode": "_unsafe_preserve_version_counter",

@@ -402,6 +402,9 @@ NORMS_BY_AUTOGRAD = "norms_by_autograd"
 """The name of an empty record in the messages of a resumed run that began to train BatchNorm or GroupNorm by autograd.
 It is no key of :class:`DataEncoding`, because older nodes reject unknown keys there."""
 
+USES_WINOGRAD = "winograd"
+"""The name of an empty record in the messages of a run that uses Winograd's algorithm. Nodes before 0.10 ignore it."""
+
 CODE = "code"
 """The name of a record in a description, with the hash of each of the user's source files by its name."""
 

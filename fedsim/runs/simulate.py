@@ -35,6 +35,7 @@ from fedsim.runs.monitoring.progress import with_progress
 from fedsim.runs.monitoring.tracking import Tracker, TrackerObserver
 from fedsim.runs.parts import objects_of
 from fedsim.runs.preparation.client_numbers import check_file_numbers
+from fedsim.runs.preparation.convolutions import convolution_traits
 from fedsim.runs.preparation.flops import device_traits
 from fedsim.runs.preparation.gpu import note_unused_gpu, watching_gpu
 from fedsim.runs.preparation.memory import check_disk, check_memory
@@ -476,7 +477,7 @@ def identity_of(
     """
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
     warn_of_stale_run(objects_of(sim))
-    identity |= device_traits(sim) | norm_traits(sim.problem)
+    identity |= device_traits(sim) | norm_traits(sim.problem) | convolution_traits(sim.problem)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 

@@ -184,6 +184,21 @@ static void normalisation_case(int64_t registers, enum kind kind) {
     printf("normalisation,%d,kind=%d %llx 0\n", (int)channels, kind, (unsigned long long)hash);
 }
 
+static void winograd_case(const variant_t *variant, int64_t size, int64_t inputs, int64_t outputs, enum kind kind) {
+    begin();
+    const int64_t top = below(3), left = below(3), tall = 1 + top + below(4), wide = 1 + left + below(3);
+    const int64_t height = tall + 2 - 2 * top, width = wide + 2 - 2 * left, weights = 9 * inputs * outputs;
+    const int64_t count = size * height * width * inputs, results = size * tall * wide * outputs;
+    float *x = numbers(count, kind), *y = array(results, sizeof *y), *lower = array(count, sizeof *lower);
+    float *weight = numbers(weights, ORDINARY), *bias = numbers(outputs, kind);
+    const winograd_t there = {size, {x, height, width, inputs, top, left}, {y, tall, wide, outputs}, weight, 0};
+    const winograd_t back = {size, {y, tall, wide, outputs, 2 - top, 2 - left}, {lower, height, width, inputs}, weight, 1};
+    if (!variant->winograd(&there, bias) || !variant->winograd(&back, NULL) || !variant->winograd_gradient(&there))
+        abort();
+    record(y, results), record(lower, count), record(weight, weights);
+    printf("winograd,%d,%d,%d,kind=%d %llx 0\n", (int)size, (int)inputs, (int)outputs, kind, (unsigned long long)hash);
+}
+
 int main(void) {
     protect_ends();
     for (const variant_t *variant = supported_variants(); variant->name; variant++) {
@@ -207,6 +222,9 @@ int main(void) {
             layer_case(variant, inputs, 33, 1 + inputs % 71, TIES);
         for (enum kind kind = 0; kind < KINDS; kind++)
             training_case(variant, 131, 37, 67, kind, EXTRAS);
+        for (int64_t width = 1; width <= 70; width++)
+            winograd_case(variant, 1 + width % 3, 1 + below(19), width, width % KINDS);
+        winograd_case(variant, 49, 65, 17, ORDINARY); /* several chunks of tiles */
     }
     return 0;
 }

@@ -39,7 +39,8 @@ def test_neon_has_the_bytes_of_x86_and_reads_nothing_past_a_row(tmp_path: Path) 
         # products and sums unless the flags forbid it.
         x86 = threads.submit(results_of, tmp_path / "x86", ["gcc", *flags, "-O0"], [])
         found = results_of(tmp_path / "arm", [COMPILER, *flags, "-O2", "-static"], [EMULATOR])["neon"]
-    assert {name.partition(",")[0] for name, _, _ in found} == {"layer", "training", "convolution", "normalisation"}
+    kinds = {name.partition(",")[0] for name, _, _ in found}
+    assert kinds == {"layer", "training", "convolution", "normalisation", "winograd"}
     assert len({sha for _, sha, _ in found}) > 0.9 * len(found)  # not merely NaN everywhere
     assert "avx2" in x86.result()
     for expected in x86.result().values():

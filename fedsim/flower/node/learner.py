@@ -45,6 +45,7 @@ from fedsim.flower.messages import (
     MODEL_TASK,
     NORMS_BY_AUTOGRAD,
     SERVER,
+    USES_WINOGRAD,
     DataEncoding,
     DeploymentConfig,
     MessageError,
@@ -58,6 +59,7 @@ from fedsim.problems.pretrained.huggingface import Rules
 from fedsim.problems.pretrained.recorded import at_commit, at_image_size, at_rules, at_task
 from fedsim.problems.supervised import Supervised, train_norms_by_autograd, use_encoding_of_server
 from fedsim.runs.parts import owned_by
+from fedsim.runs.preparation.convolutions import use_winograd
 from fedsim.runs.preparation.example_files import has_test_part
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.prepare import load_data
@@ -122,7 +124,7 @@ def learner_for(context: Context, client: int, content: RecordDict) -> Learner:
     kernel = "auto" if threads == 1 else "torch"  # C trains a task on one thread
     learner = _build_learner(
         text, loader, data_owner, encoding, _device_of(context), SERVER in content, HELD_OUT in content, kernel,
-        NORMS_BY_AUTOGRAD in content,
+        NORMS_BY_AUTOGRAD in content, USES_WINOGRAD in content,
     )  # fmt: skip
     torch.set_num_threads(threads)
     return learner
@@ -160,7 +162,7 @@ def has_local_data(context: Context) -> bool:
 def _build_learner(
     text: Any, loader: Any, data_owner: tuple[int, tuple[tuple[str, Any], ...]] | None, encoding: str,
     device: str = "cpu", has_version: bool = True, holds_out: bool = False, kernel: str = "auto",
-    norms_by_autograd: bool = False,
+    norms_by_autograd: bool = False, winograd: bool = False,
 ) -> Learner:  # fmt: skip
     """Build the learner of a configuration.
 
@@ -174,6 +176,7 @@ def _build_learner(
         holds_out: whether the server lets nodes evaluate. Otherwise a node with local data trains on all of them.
         kernel: as ``pool.kernel``.
         norms_by_autograd: whether the run began without manual layers for BatchNorm and GroupNorm.
+        winograd: whether the run offers its 3x3 convolutions to the kernel.
     """
     config = DeploymentConfig.parse({CONFIG_KEY: text, LOADER_KEY: loader or ""})
     assembly = _assembly_for_node(config, data_owner is not None)
@@ -195,6 +198,8 @@ def _build_learner(
     if holds_out:
         _hold_out(problem, assembly, config.config["data"], has_test)
 
+    if winograd and device == "cpu" and kernel != "torch":
+        use_winograd(problem)
     jobs, version = _jobs_and_version(assembly, config, pinned, has_version)
     for rule in jobs.values():
         rule.prepare(problem)

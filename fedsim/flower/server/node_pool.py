@@ -75,6 +75,7 @@ from fedsim.flower.messages import (
     SAMPLES,
     SERVER,
     TRAIN,
+    USES_WINOGRAD,
     ClientOffer,
     DataEncoding,
     DeploymentConfig,
@@ -99,6 +100,7 @@ from fedsim.flower.server.rejections import Rejections
 from fedsim.legacy.noise_plans import PRIVACY_OF_0_3
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.runs.preparation.convolutions import convolution_traits
 from fedsim.runs.preparation.norms import keeps_autograd
 from fedsim.training import TaskInput, TaskResult
 
@@ -298,6 +300,7 @@ class NodePool(Pool):
             pinned[MODEL_RULES] = interface.matches_head, interface.matches_prompts, interface.template_date
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
         self._keeps_autograd = keeps_autograd(problem)
+        self._uses_winograd = bool(convolution_traits(problem))
 
     @override
     def description(self) -> dict[str, Any]:
@@ -504,6 +507,8 @@ class NodePool(Pool):
             records = {**records, HELD_OUT: ConfigRecord()}
         if self._keeps_autograd:
             records = {**records, NORMS_BY_AUTOGRAD: ConfigRecord()}
+        if self._uses_winograd:
+            records = {**records, USES_WINOGRAD: ConfigRecord()}
         records = {**records, SERVER: ConfigRecord({"value": __version__})}
         message = Message(RecordDict(records), node_id, kind, ttl=self.settings.ttl_seconds)
         message_id = next(iter(self.grid.push_messages([message])), None)

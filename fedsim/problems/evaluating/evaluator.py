@@ -19,6 +19,7 @@ from fedsim.core.randomness import needs_seeding
 from fedsim.data.batches import tensors_in
 from fedsim.problems.gradients.conversion import is_altered
 from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout, to_channels_last
+from fedsim.problems.gradients.winograd import LayerShape, is_plain_3x3
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
@@ -80,6 +81,8 @@ class ForwardCost:
     """Whether batches may be divided. The loss that a module computes itself may relate the examples of a batch."""
     trained_multiplications: int = 0
     """Those of the ``multiplications`` whose weights are trained."""
+    convolutions: tuple[LayerShape, ...] = ()
+    """The layers to which Winograd's algorithm applies."""
 
     def batch_size(self, largest: int) -> int:
         """Return the number of examples in a batch of an evaluation, at most ``largest``."""
@@ -94,15 +97,18 @@ class ForwardCost:
 
 def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> ForwardCost:
     """Evaluate some examples, and return what one of them costs."""
-    sizes, products = [0], [(0, False)]
+    sizes, products, convolutions = [0], [(0, False)], []
 
-    def record(layer: nn.Module, _: Any, returned: Any) -> None:
+    def record(layer: Any, _: Any, returned: Any) -> None:
         if (output := next(tensors_in(returned), None)) is None or output.is_nested:
             return
         sizes.append(output.numel() * output.element_size())
         if not isinstance(layer, nn.Embedding):  # each row of a weight makes one number of the output
             weights = (each for each in layer.parameters(recurse=False) if each.ndim > 1 and len(each))
             products.extend((each.numel() // len(each) * output.numel(), each.requires_grad) for each in weights)
+        is_convolution = isinstance(layer, nn.Conv2d) and output.ndim == 4
+        if is_convolution and is_plain_3x3(layer.kernel_size, layer.stride, layer.dilation, layer.groups):
+            convolutions.append(LayerShape(layer.out_channels, layer.in_channels, *output.shape[2:]))
 
     layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
     hooks = [each.register_forward_hook(record) for each in layers]
@@ -114,7 +120,9 @@ def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
             hook.remove()
     n = len(targets)
     total, trained = sum(each for each, _ in products), sum(each for each, is_trained in products if is_trained)
-    return ForwardCost(total // n, len(sizes), sum(sizes) // n, max(sizes) // n, not call.own_loss, trained // n)
+    return ForwardCost(
+        total // n, len(sizes), sum(sizes) // n, max(sizes) // n, not call.own_loss, trained // n, tuple(convolutions)
+    )
 
 
 def has_only_known_layers(module: nn.Module) -> bool:

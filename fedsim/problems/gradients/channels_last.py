@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
@@ -53,6 +54,36 @@ class _Copy:
         return True
 
 
+class _Together(torch.autograd.Function):
+    """Returns its tensors. Autograd then computes the gradients of all of them if it needs one."""
+
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(*tensors: Tensor | None) -> tuple[Tensor | None, ...]:
+        return tuple(None if each is None else each.view_as(each) for each in tensors)
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: Any, output: Any) -> None:
+        pass
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
+        return gradients
+
+    @staticmethod
+    def jvp(ctx: Any, *tangents: Tensor | None) -> tuple[Tensor | None, ...]:
+        return _Together.forward(*tangents)
+
+
+def _group_norm(input: Tensor, num_groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5) -> Tensor:
+    """In this format, torch 2.13 crashes on a CPU if it computes the weight's gradient without the input's."""
+    is_trained = torch.is_grad_enabled() and any(each is not None and each.requires_grad for each in (weight, bias))
+    if is_trained and input.is_cpu and input.ndim == 4 and input.stride(1) == 1:
+        input, weight, bias = _Together.apply(input, weight, bias)  # type: ignore[no-untyped-call]
+    return functional.group_norm(input, num_groups, weight, bias, eps)
+
+
 class _ChannelsLast(TorchFunctionMode):
     """Context for one thread. Unlike hooks, it also reaches layers that call ``functional.conv2d`` themselves."""
 
@@ -65,6 +96,8 @@ class _ChannelsLast(TorchFunctionMode):
         kwargs = kwargs or {}
         if function is torch.conv2d or function is torch.conv_transpose2d:
             return self._convolve(function, *args, **kwargs)
+        if function is functional.group_norm:
+            return _group_norm(*args, **kwargs)
         if function is Tensor.view or function is Tensor.view_as:
             return self._view(function, *args, **kwargs)
         result = function(*args, **kwargs)

@@ -24,10 +24,14 @@ MANUAL_NORMS = "manual_norms"
 
 def choose_norms(problem: Problem, resumed: Any) -> None:
     """Choose the code before a problem is prepared. ``resumed`` is the directory of a run that goes on, or None."""
-    by_autograd = False
+    train_norms_by_autograd(problem, began_without(MANUAL_NORMS, resumed))
+
+
+def began_without(key: str, resumed: Any) -> bool:
+    """Return whether a run goes on in the directory ``resumed``, and its manifest lacks a key."""
     with suppress(FedsimError):  # a missing or damaged run is rejected later
-        by_autograd = isinstance(resumed, Path) and not load(resumed).manifest.get(MANUAL_NORMS)
-    train_norms_by_autograd(problem, by_autograd)
+        return isinstance(resumed, Path) and not load(resumed).manifest.get(key)
+    return False
 
 
 def norm_traits(problem: Problem) -> dict[str, bool]:

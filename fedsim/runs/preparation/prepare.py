@@ -35,6 +35,7 @@ from fedsim.problems.supervised import Supervised, choose_trained_weights, keep_
 from fedsim.runs.old_run import old_run
 from fedsim.runs.preparation.architectures import assign_architectures
 from fedsim.runs.preparation.client_numbers import check_client_numbers
+from fedsim.runs.preparation.convolutions import choose_convolutions
 from fedsim.runs.preparation.devices import name_clients
 from fedsim.runs.preparation.endless import check_endless
 from fedsim.runs.preparation.flops import prepare_flops
@@ -124,6 +125,7 @@ def connect(setup: Setup) -> dict[str, Any]:
             _choose_trained(problem, strategy)
             choose_norms(problem, setup.resumed)
             prepare_encoded(problem, clients, randomness, setup.initial, setup.resumed)
+            choose_convolutions(problem, strategy, setup.pool, setup.resumed)
         name_clients(problem, setup.system, strategy, clients)
         setup.system.prepare(clients, randomness, problem.class_counts)
         assign_architectures(problem, setup.system, strategy, randomness)

@@ -1,9 +1,9 @@
 """Training of linear layers in C, where the C code was compiled and the processor can run it.
 
 :class:`NativeEngine` trains models that are chains of linear layers. One call makes all local steps of many clients.
-:class:`NativeLinear`, :class:`NativeConvolution` and ``normalisation.py`` compute single layers of other models. All
-call the compiled module ``_steps``, whose source begins in ``steps.c``. It gets tensors as addresses, so the classes
-check types and sizes.
+:class:`NativeLinear`, :class:`NativeConvolution`, ``normalisation.py`` and ``winograd.py`` compute single layers of
+other models. All call the compiled module ``_steps``, whose source begins in ``steps.c``. It gets tensors as addresses,
+so its callers check types and sizes.
 
 ``kernel.h`` has all C code that needs no Python, and compiles it for each instruction set. ``sparse.h`` skips zero
 terms only where no bit can change. ``norm_as_torch`` rounds like torch 2.13 on x86, so that SAM in C has the bits of

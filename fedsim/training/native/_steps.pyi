@@ -40,6 +40,12 @@ def convolution_backward(
     call: ConvolutionCall, inputs: Images, gradient: Images, below: Images, weight_gradient: int, bias_gradient: int
 ) -> None: ...
 
+Maps = tuple[int, tuple[int, ...], tuple[int, int]]
+
+def winograd(
+    variant: str, examples: int, inputs: Maps, outputs: Maps, weight: int, bias: int, mirrored: bool, writes: bool
+) -> None: ...
+
 NormalisationCall = tuple[tuple[int, ...], tuple[int, int, int], float, tuple[int, ...]]
 
 def normalisation_forward(call: NormalisationCall, measures: bool) -> None: ...

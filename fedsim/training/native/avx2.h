@@ -8,6 +8,7 @@
 #define DOT_OUTPUTS 6
 #define SUM_ROWS 6
 #define SUM_BLOCKS 1
+#define PLANE_BLOCKS 1
 
 typedef struct {
     __m256 a, b;

@@ -8,6 +8,7 @@
 #define DOT_OUTPUTS 5
 #define SUM_ROWS 5
 #define SUM_BLOCKS 5
+#define PLANE_BLOCKS 4
 
 typedef __m512 VARIANT(lanes);
 #define LANES VARIANT(lanes)

@@ -4,7 +4,7 @@
 #include <stdint.h>
 
 /* Increase this number, and REVISION in loading.py, when the bits of results or a function's arguments change. */
-#define REVISION 11
+#define REVISION 12
 
 enum activation { NO_ACTIVATION, RELU, TANH };
 enum loss { CROSS_ENTROPY, BINARY, SQUARED };
@@ -76,3 +76,17 @@ enum { SPAN = 1024, CHUNK = 70, GROUP = 64, BAND = 112, LARGE = 49152, SECOND_CA
 /* The distance between rows of activations: a multiple of 16 numbers, but no power of two, because rows at such
  * distances would replace each other in the cache. */
 static inline int64_t padded(int64_t columns) { return ((columns + 15) / 16 | 1) * 16; }
+
+/* Dense images [examples, height, width, channels], with a border of zeros that is not stored. */
+typedef struct {
+    float *values;
+    int64_t height, width, channels, top, left;
+} maps_t;
+
+/* A convolution for winograd.h. */
+typedef struct {
+    int64_t examples;
+    maps_t inputs, outputs;
+    float *weight;    /* [outputs, inputs, 3, 3] */
+    int64_t mirrored; /* whether the weight is that of the convolution from the outputs to the inputs */
+} winograd_t;

@@ -55,16 +55,19 @@ static void add_loss(double *total, const scratch_t *scratch, const float *scale
 #include "avx512.h"
 #include "products.h"
 #include "sparse.h"
+#include "winograd.h"
 #include "steps.h"
 
 #include "avx2.h"
 #include "products.h"
 #include "sparse.h"
+#include "winograd.h"
 #include "steps.h"
 #elif defined(HAS_VARIANTS)
 #include "neon.h"
 #include "products.h"
 #include "sparse.h"
+#include "winograd.h"
 #include "steps.h"
 #endif
 
@@ -83,6 +86,8 @@ typedef struct {
     void (*corrected_step)(float *, const float *, const float *, float *, float, extras_t, correction_t, int64_t,
                            int64_t);
     void (*correct)(float *, const float *, const float *, float, correction_t, int64_t);
+    int (*winograd)(const winograd_t *, const float *);
+    int (*winograd_gradient)(const winograd_t *);
 } variant_t;
 
 /* ---- memory ----------------------------------------------------------------------------------------- */
@@ -145,7 +150,7 @@ static int make_scratch(scratch_t *scratch, const chain_t *chain, int64_t size, 
 
 #define FUNCTIONS(set)                                                                                                 \
     {#set, train_##set, forward_##set, input_gradient_##set, parameter_gradient_##set, corrected_step_##set,           \
-     correct_##set}
+     correct_##set, winograd_##set, winograd_gradient_##set}
 
 /* Returns the instruction sets that this machine has, the fastest first. The last entry has no name. */
 static const variant_t *supported_variants(void) {

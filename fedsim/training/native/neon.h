@@ -10,6 +10,7 @@
 #define DOT_OUTPUTS 6
 #define SUM_ROWS 6
 #define SUM_BLOCKS 1
+#define PLANE_BLOCKS 1
 /* ARM's arithmetic has no operands in memory, so a compiler gains nothing by loading a register again. */
 #define keep_in_register(x)
 

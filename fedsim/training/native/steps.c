@@ -332,6 +332,34 @@ static PyObject *convolution_backward(PyObject *module, PyObject *args) {
     return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
 }
 
+static int read_maps(PyObject *tuple, void *result) {
+    unsigned long long values;
+    long long channels, height, width, top, left;
+    if (!PyArg_ParseTuple(tuple, "K(LLL)(LL)", &values, &channels, &height, &width, &top, &left))
+        return 0;
+    *(maps_t *)result = (maps_t){(float *)(uintptr_t)values, height, width, channels, top, left};
+    return 1;
+}
+
+static PyObject *winograd(PyObject *module, PyObject *args) {
+    const char *name;
+    long long examples;
+    maps_t inputs, outputs;
+    unsigned long long weight, bias;
+    int mirrored, writes_weight, has_memory;
+    if (!PyArg_ParseTuple(args, "sLO&O&KKpp", &name, &examples, read_maps, &inputs, read_maps, &outputs, &weight, &bias,
+                          &mirrored, &writes_weight))
+        return NULL;
+    const variant_t *found = variant(name);
+    if (!found)
+        return NULL;
+    const winograd_t w = {examples, inputs, outputs, (float *)(uintptr_t)weight, mirrored};
+    Py_BEGIN_ALLOW_THREADS;
+    has_memory = writes_weight ? found->winograd_gradient(&w) : found->winograd(&w, (const float *)(uintptr_t)bias);
+    Py_END_ALLOW_THREADS;
+    return has_memory ? Py_NewRef(Py_None) : PyErr_NoMemory();
+}
+
 /* ---- normalisations ---------------------------------------------------------------------------------- */
 
 static int read_normalisation(PyObject *tuple, void *result) {
@@ -400,6 +428,9 @@ static PyMethodDef methods[] = {
      "convolution_forward(convolution, inputs, bias): see convolution_t, images_t and convolve()."},
     {"convolution_backward", convolution_backward, METH_VARARGS,
      "convolution_backward(convolution, inputs, gradient, below, weight_gradient, bias_gradient): see convolve_back()."},
+    {"winograd", winograd, METH_VARARGS,
+     "winograd(variant, examples, inputs, outputs, weight, bias, mirrored, writes_weight): see winograd() and, with "
+     "writes_weight, winograd_gradient()."},
     {"normalisation_forward", normalisation_forward, METH_VARARGS,
      "normalisation_forward(normalisation, measures): see normalisation_t and normalise()."},
     {"normalisation_backward", normalisation_backward, METH_VARARGS,

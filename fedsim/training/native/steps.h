@@ -393,6 +393,7 @@ FOR_VARIANT static int VARIANT(train)(const chain_t *chain, const training_t *tr
 #undef DOT_OUTPUTS
 #undef SUM_ROWS
 #undef SUM_BLOCKS
+#undef PLANE_BLOCKS
 #undef PARTS
 #undef PART
 #undef part_zero

@@ -1,0 +1,97 @@
+"""Chooses between Winograd's algorithm and torch for the 3x3 convolutions of a run.
+
+The two differ by rounding, so a resumed run keeps the code that began it. Releases before 0.10.0 only had torch.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from fedsim.pool import Pool
+from fedsim.problems import Problem
+from fedsim.problems.architectures import each_model
+from fedsim.problems.evaluating.evaluator import has_only_known_layers
+from fedsim.problems.gradients.channels_last import _ChannelsLastCall
+from fedsim.problems.gradients.winograd import WinogradCall
+from fedsim.problems.models import _Residual
+from fedsim.problems.supervised import Supervised, gradients_of
+from fedsim.problems.torch_modules.calls import ModuleCall
+from fedsim.runs.preparation.norms import began_without
+from fedsim.strategy import Strategy
+from fedsim.training.native import kernel_for
+from fedsim.training.native.winograd import convolve
+
+__all__: list[str] = []
+
+WINOGRAD = "winograd"
+"""Key of a manifest. Only runs that offer their convolutions to the kernel have it."""
+
+ADVISED_SHARE = 0.7
+"""``run.log`` names ``problem.channels_last`` if the kernel would then take this share of the multiplications."""
+
+
+def choose_convolutions(problem: Problem, strategy: Strategy, pool: Pool, resumed: Any) -> None:
+    """Choose the code after a problem is prepared, and add a line for ``run.log``; ``resumed`` as for the norms."""
+    if pool.device != "cpu" or kernel_for(pool.kernel) != "native" or began_without(WINOGRAD, resumed):
+        return
+    use_winograd(problem)
+    for own in _models(problem):
+        if (line := _remark(own, strategy)) and line not in problem.remarks:
+            problem.remarks = (*problem.remarks, line)
+
+
+def use_winograd(problem: Problem) -> None:
+    """Let the included ResNet, and any module with ``channels_last``, use the kernel until the next preparation."""
+    for own in _models(problem):
+        flat = gradients_of(own).flat
+        has_setting = type(flat.call) is _ChannelsLastCall
+        if has_setting or (type(flat.call) is ModuleCall and _is_included_resnet(own)):
+            flat.call = WinogradCall(**vars(flat.call), convolve=convolve, converts_all=has_setting)
+
+
+def convolution_traits(problem: Problem) -> dict[str, bool]:
+    """Return the entry of the manifest for a prepared problem, if it has one."""
+    if any(isinstance(gradients_of(own).flat.call, WinogradCall) for own in _models(problem)):
+        return {WINOGRAD: True}
+    return {}
+
+
+def _models(problem: Problem) -> list[Supervised]:
+    """Return the problem of each architecture that is computed in single precision, and is not compiled."""
+    found = []
+    for own, _ in each_model(problem):
+        if isinstance(own, Supervised):
+            flat = gradients_of(own).flat
+            if flat.layout.dtype is torch.float32 and flat.precision == "float32" and not flat.compile:
+                found.append(own)
+    return found
+
+
+def _is_included_resnet(problem: Supervised) -> bool:
+    """Also true for parts of it among torch's layers. A user's layer, a hook or dropout could depend on the format."""
+    module = gradients_of(problem).flat.module
+    has_blocks = any(type(part) is _Residual for part in module.modules())
+    return has_blocks and has_only_known_layers(module) and not problem.draws_random_numbers
+
+
+def _remark(problem: Supervised, strategy: Strategy) -> str:
+    """Return that local steps use the algorithm, or could; empty if they would gain little."""
+    gradients, cost = gradients_of(problem), problem._cost
+    if not cost.convolutions or any(rule._private is not None for rule in strategy.jobs.values()):
+        return ""
+    sizes = [rule.batch_size for rule in strategy.jobs.values()]
+    examples = min(filter(None, [*sizes, problem.micro_batch, int(problem.samples.max())]), default=0)
+    taken = sum(each.multiplications for each in cost.convolutions if each.gains(examples))
+    if not taken:
+        return ""
+    if isinstance(gradients.flat.call, WinogradCall):
+        return "autograd computes wide 3x3 convolutions by Winograd's algorithm, in C"
+    has_script = any(isinstance(part, torch.jit.ScriptModule) for part in gradients.flat.module.modules())
+    stays_manual = gradients.manual is not None and not gradients.normalises
+    if type(gradients.flat.call) is not ModuleCall or has_script or stays_manual:
+        return ""
+    if taken < ADVISED_SHARE * cost.multiplications:
+        return ""
+    return "problem.channels_last=true would speed up this model's 3x3 convolutions, by Winograd's algorithm"
