@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,6 +11,9 @@ from fedsim.core.checks import parse_scalar
 from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
+
+_WITH_GRAPHS = "networkx", "fedsim.devices.graphs"
+"""Modules with a class ``Graph``. They are slow to import, and already loaded if there is such an object."""
 
 
 def plain(value: Any) -> Any:
@@ -20,6 +24,11 @@ def plain(value: Any) -> Any:
         return [plain(each) for each in value]
     if type(value) is str:
         return parse_scalar(value) if re.fullmatch(r"[+-]?[\d.]+[eE][+-]?\d+", value) else value
+    if isinstance(value, tuple(getattr(sys.modules.get(each), "Graph", ()) for each in _WITH_GRAPHS)):
+        raise ConfigError(
+            "topology: a NetworkX graph is no setting; save it with networkx.write_gml(graph, 'graph.gml'), and set "
+            "topology=file topology.path=graph.gml, or choose a generated graph, such as topology=erdos_renyi"
+        )
     if isinstance(value := ordinary(value), list):
         return plain(value)
     if value is None or isinstance(value, (int, float, str)):

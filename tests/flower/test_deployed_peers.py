@@ -97,6 +97,7 @@ def test_the_server_mixes_what_the_nodes_send_and_counts_only_that(tmp_path, cap
         f"strategy=dfedavg topology=line {DIGITS} strategy.own_start=true strategy.keep_variance=true",
         f"strategy=dfedavg topology=line {DIGITS} attack=label_flip attack.clients=[1] problem.client_test=0.2",
         # Large enough to be mixed in place
+        pytest.param("strategy=dfedavg topology=erdos_renyi", marks=pytest.mark.slow),
         pytest.param(
             f"strategy=dfedsam_mgs topology=line {DIGITS} model.hidden=[16000]",
             marks=[pytest.mark.slow, pytest.mark.long],

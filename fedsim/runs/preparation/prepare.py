@@ -23,9 +23,11 @@ from fedsim.core.checks import check_int, check_optional_seconds
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.core.event_queue import SHORTEST
 from fedsim.core.files import read_json
+from fedsim.core.introspection import attributes_of
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.data.summary import listed
 from fedsim.devices import System
+from fedsim.devices.generated_graphs import GeneratedGraph
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of
@@ -110,9 +112,16 @@ def load_data(
 ) -> None:
     """Load the data as :func:`connect` does; other arguments than the run's strategy as in :func:`prepare_encoded`."""
     randomness = Randomness(seed)
+    _generate_graphs(strategy, clients, randomness)  # so that a deployment without a connected one is not set up
     _choose_trained(problem, strategy)
     with _seeded_for_preparation(randomness):
         prepare_encoded(problem, clients, randomness, initial, resumed)
+
+
+def _generate_graphs(strategy: Strategy, clients: int, randomness: Randomness) -> None:
+    for part in attributes_of(strategy).values():  # a user's method may have any name for its topology
+        if isinstance(part, GeneratedGraph):
+            part.prepare(clients, randomness.seed)
 
 
 def connect(setup: Setup) -> dict[str, Any]:
@@ -129,6 +138,7 @@ def connect(setup: Setup) -> dict[str, Any]:
         name_clients(problem, setup.system, strategy, clients)
         setup.system.prepare(clients, randomness, problem.class_counts)
         assign_architectures(problem, setup.system, strategy, randomness)
+        _generate_graphs(strategy, clients, randomness)
         strategy.check(clients)
     check_client_numbers(problem, setup.system, strategy, setup.attack)
     check_stop(problem, setup.stop, setup.eval_every)
