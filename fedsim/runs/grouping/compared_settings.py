@@ -96,7 +96,10 @@ def _recorded_settings(records: Mapping[Run, Record]) -> tuple[list[ComparedSett
 
 def _called_settings(records: Mapping[Run, Record], commands: Sequence[Run]) -> dict[Run, dict[str, Any]]:
     """Return the arguments of each run's constructors by dotted key, completed by the settings of the other runs."""
-    kinds = {repr(each.implied): (each.called, {"implied": each.implied}) for each in records.values()}
+    kinds = {}
+    for each in records.values():  # a subclass may have the same implied values as its base class
+        classes = [find_setting(each.called, f"{name}._target_") for name in PARTS]
+        kinds[repr((classes, each.implied))] = each.called, {"implied": each.implied}
     complete = Completer(kinds.values())
     # The command line has all groups, also those that a run has no use for. Its order of keys is that of the labels.
     unused = {name: each for run in commands for name, each in run.config.items() if name not in records[run].called}
