@@ -27,7 +27,7 @@ from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumberError, UnknownKeyError, error_text
 from fedsim.core.introspection import is_fedsim, signature
 from fedsim.core.usual_names import usual_keys, with_remarks
-from fedsim.legacy.hashes import UNSET
+from fedsim.legacy.hashes import unset_of
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
 from fedsim.runs.provenance.code.given_code import given_object
 from fedsim.runs.provenance.code.stale_modules import renew_if_stale
@@ -109,6 +109,9 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
             if key == "strategy" and is_fedsim(dotted) and (meant := usual_keys(name)) and f"{key}.{name}" not in meant:
                 hint = f"did you mean {' or '.join(map(with_remarks, meant))}?"
             raise UnknownKeyError(f"{key}.{name}={value}: unknown key, {hint}", f"{key}.{name}")
+        if name == "slot" and isinstance(value, int | float) and dotted == "fedsim.devices.availability.Cyclic":
+            # By this class of error, sweeps and studies leave out the seconds that are meant for other models.
+            raise UnknownKeyError(f"{key}.slot={value}: must be round, or null to count in seconds", f"{key}.slot")
         if name in hints:
             checked[name] = convert(f"{key}.{name}", value, hints[name])
     return checked
@@ -281,10 +284,10 @@ def listed_defaults(dotted: str, key: str, provided: Collection[str] = ()) -> di
     It lacks our ``UNSET`` settings. A command may put the user's class into a choice, whose own setting of such a name
     would otherwise get our default.
     """
-    found = defaults(dotted, key, provided)
-    if not is_fedsim(str(getattr(locate(dotted, key).__init__, "__module__", ""))):
+    found, constructor = defaults(dotted, key, provided), locate(dotted, key).__init__
+    if not is_fedsim(str(getattr(constructor, "__module__", ""))):
         return found
-    return {name: value for name, value in found.items() if (name, value) not in UNSET}
+    return {name: value for name, value in found.items() if (name, value) not in unset_of(constructor.__qualname__)}
 
 
 def _all_defaults(target: Any) -> dict[str, Any]:

@@ -10,8 +10,9 @@ import numpy as np
 from fedsim.core.arguments import stored_setting
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.randomness import Randomness
-from fedsim.devices.availability import Always, Availability
+from fedsim.devices.availability import Always, Availability, Cyclic, Markov
 from fedsim.devices.availability.base import ClassCounts
+from fedsim.devices.availability.slotted import counts_rounds
 from fedsim.devices.compute import Compute, LognormalCompute
 from fedsim.devices.costs import Costs
 from fedsim.devices.edge_servers import Edges
@@ -125,12 +126,17 @@ class System:
         Raises:
             ConfigError: if there are more than ``MAXIMUM_CHANGES_PER_STEP``.
         """
+        model = self.availability
         seconds: dict[str, float] = {}
         for name in ("slot", "online_time", "offline_time"):
-            value = getattr(self.availability, name, None)
+            value = getattr(model, name, None)
+            if isinstance(value, list) and isinstance(model, Cyclic | Markov):  # the fastest client sets the pace
+                value = value[np.add(model.online_time, model.offline_time).argmin()]
             if isinstance(value, (int, float)) and value > 0:
                 seconds[name] = value
-        if not seconds:
+        if "availability.offline_time" in model.unused_settings():
+            seconds.pop("offline_time", None)
+        if not seconds or counts_rounds(model):
             return
         longest = max(seconds, key=lambda name: seconds[name])
         name = "slot" if "slot" in seconds else longest

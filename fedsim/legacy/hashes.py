@@ -10,8 +10,16 @@ from typing import Any
 
 from fedsim.legacy.migrations import UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 
-UNSET = (("warmup", 0), ("slow_classes", None), ("evaluate_train", False))
+_OF_CYCLIC = (("slot", None), ("groups", None))
+"""Other classes have always had settings with these names."""
+
+UNSET = (("warmup", 0), ("slow_classes", None), ("evaluate_train", False), *_OF_CYCLIC)
 """The settings that 0.8.0 lacks, with their defaults."""
+
+
+def unset_of(name: str) -> tuple[tuple[str, Any], ...]:
+    """Return ``UNSET`` for the dotted name of one of fedsim's classes, or of its constructor."""
+    return tuple(each for each in UNSET if each not in _OF_CYCLIC or "Cyclic" in name.split("."))
 
 
 def without_later_groups(sections: Any) -> dict[str, Any]:
@@ -60,7 +68,8 @@ def _without_unset(value: Any) -> Any:
         return [_without_unset(each) for each in value]
     if not isinstance(value, Mapping):
         return value
-    left_out = UNSET if str(value.get("_target_")).startswith("fedsim.") else ()
+    target = str(value.get("_target_"))
+    left_out = unset_of(target) if target.startswith("fedsim.") else ()
     return {key: _without_unset(each) for key, each in value.items() if (key, each) not in left_out}
 
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Self
+from typing import Self, cast
 
 import numpy as np
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import Phase
-from fedsim.devices.availability import Bernoulli, LabelCorrelated, Slotted
+from fedsim.core.introspection import argument_defaults
+from fedsim.devices.availability import Availability, Bernoulli, Cyclic, LabelCorrelated, Markov, Slotted
+from fedsim.devices.availability.slotted import counts_rounds
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.program import ServerProgram
@@ -26,18 +28,23 @@ class RoundSlots:
     """Begins a slot with each round, for ``availability.slot=round``. All state is in the model.
 
     Args:
-        model: the run's availability.
+        availability: the run's availability model.
         tasks: the run's tasks.
     """
 
-    model: Slotted
+    availability: Availability
     tasks: Lifecycle
+
+    @property
+    def model(self) -> Slotted:
+        """The part of the availability model that draws the slots."""
+        return cast(Slotted, self.availability._fedsim_slots())
 
     @classmethod
     def of(cls, sim: AccountedRun, tasks: Lifecycle) -> Self | None:
         """Return the slots of a run; None if they are measured in seconds."""
         model = sim.system.availability
-        if not isinstance(model, Slotted) or model._fedsim_round is None:
+        if not counts_rounds(model):
             return None
         if isinstance(sim.strategy, ServerProgram):
             raise ConfigError("availability.slot=round: a Flower app waits for its nodes by the clock; give seconds")
@@ -78,6 +85,8 @@ class FewDraws(Account):
     @override
     def on_run_end(self, sim: AccountedRun) -> None:
         model = sim.system.availability
+        if sim.stopped is not None and isinstance(model, Cyclic | Markov) and counts_rounds(model):
+            _warn_of_default_times(model, sim.round)
         if sim.stopped is None or not isinstance(model, Bernoulli | LabelCorrelated) or np.all(model.online):
             return
         draws = model._slot_number + 1
@@ -86,4 +95,16 @@ class FewDraws(Account):
                 f"availability.slot={model.slot:g}: the online clients were drawn only "
                 f"{'once' if draws == 1 else f'{draws} times'} in {sim.round} rounds, so the same ones trained again "
                 "and again; for a draw in each round, set availability.slot=round"
+            )
+
+
+def _warn_of_default_times(model: Cyclic | Markov, rounds: int) -> None:
+    """Warn of a default that is meant for seconds, and has outlasted the run."""
+    defaults, unused = argument_defaults(Cyclic if isinstance(model, Cyclic) else Markov), model.unused_settings()
+    for name in ("online_time", "offline_time"):
+        is_used = f"availability.{name}" not in unused and np.any(model.long_run_share != 1)
+        if is_used and getattr(model, name) == defaults[name] >= rounds:
+            warn_once(
+                f"availability.{name}={defaults[name]:g}: this default counts in rounds with availability.slot=round, "
+                f"but the run had only {rounds}; give a smaller number of rounds"
             )

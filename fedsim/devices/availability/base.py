@@ -57,6 +57,10 @@ class Availability(Recorded, ABC):
     def advance(self, now: int) -> Change:
         """Update the states to the time ``now`` (ns), and return which clients have changed."""
 
+    def _fedsim_slots(self) -> Availability:
+        """Return the object that draws the slots, if there are any. Restoring a checkpoint may replace it."""
+        return self
+
     def _flip(self, clients: Ids) -> Change:
         """Change the states of ``clients``, whose ids are in ascending order, and return the change."""
         self.online[clients] ^= True

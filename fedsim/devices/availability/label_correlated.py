@@ -10,6 +10,7 @@ from fedsim.core.checks import check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Ids, Randomness
 from fedsim.devices.availability.base import ClassCounts, States
+from fedsim.devices.availability.patterns import cyclic_states, markov_states
 from fedsim.devices.availability.slotted import Slotted
 
 
@@ -100,11 +101,9 @@ class LabelCorrelated(Slotted):
         return self._cyclic_states(ids, slot_number, before)
 
     def _markov_states(self, ids: Ids, slot_number: int, before: States | None) -> States:
-        if before is None:
-            return self._randomness("availability.start", ids).uniform() <= self.rates
         leave = self.p_return * (1 / self.rates - 1)
-        switch_probability = np.where(before, np.minimum(leave, 1.0), self.p_return / np.maximum(leave, 1.0))
-        return before ^ (self.uniform(ids, slot_number) <= switch_probability)
+        come = self.p_return / np.maximum(leave, 1.0)
+        return markov_states(self, ids, slot_number, before, share=self.rates, leave=leave, come=come)
 
     def _cyclic_states(self, ids: Ids, slot_number: int, before: States | None) -> States:
         if before is None:
@@ -113,5 +112,4 @@ class LabelCorrelated(Slotted):
             draw = self._randomness("availability.phase", ids).uniform()
             self._first_online = np.floor(slots_offline * draw).astype(np.int64)  # each client's first slot online
         # For slots before the first one online, the remainder is at least `_slots_online`, so the client is offline.
-        online: States = (slot_number - self._first_online) % self.cycle < self._slots_online
-        return online
+        return cyclic_states(slot_number, self._first_online, self._slots_online, self.cycle)

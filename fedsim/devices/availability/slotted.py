@@ -76,6 +76,12 @@ class Slotted(Availability):
         return self._flip(np.flatnonzero(states != self.online))
 
 
+def counts_rounds(model: object) -> bool:
+    """Return whether a prepared availability model begins a slot with each round."""
+    slots = model._fedsim_slots() if isinstance(model, Availability) and model.slotted else None
+    return isinstance(slots, Slotted) and slots._fedsim_round is not None
+
+
 class Bernoulli(Slotted):
     """In every slot, each client is online with probability ``p``, independently of other slots and clients.
 

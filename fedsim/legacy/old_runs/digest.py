@@ -15,8 +15,10 @@ from typing import Any
 
 from fedsim.aggregation.means import Mean, counting_results
 from fedsim.aggregation.server_optimizers import PlainStep
+from fedsim.core.arguments import CALLS
 from fedsim.core.introspection import attributes_of, global_names, is_fedsim, is_user_code, is_users
 from fedsim.core.snapshot import read_source
+from fedsim.devices.availability import Cyclic
 from fedsim.optimizers.schedules import Schedule
 from fedsim.runs.provenance.code.digest import PLAIN, Digest, closure_of, has_file, is_of_script, written_members
 from fedsim.runs.provenance.code.imported_files import loaded_files
@@ -115,6 +117,8 @@ def _data_of(value: Any, has_warmup: bool) -> tuple[Any, ...]:
     if str(type(value).__module__).partition(".")[0] in ("logging", "typing", "builtins"):
         return type(value).__name__, getattr(value, "__name__", None)
     attributes = attributes_of(value)
+    if isinstance(value, Cyclic) and CALLS in attributes:  # its constructor has gained two arguments
+        attributes[CALLS] = attributes[CALLS].replace(', "slot": null, "groups": null', "")
     if is_fedsim(str(type(value).__module__)):
         attributes = {name: each for name, each in attributes.items() if name not in _LATER_FIELDS}
         if isinstance(value, Schedule) and "warmup" in attributes:

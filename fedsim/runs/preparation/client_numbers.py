@@ -8,7 +8,7 @@ from fedsim.communication.attacks import Attack
 from fedsim.core.errors import warn_once
 from fedsim.data.encoding import IN_ORDER
 from fedsim.devices import System
-from fedsim.devices.availability import Bernoulli
+from fedsim.devices.availability import Bernoulli, Cyclic, Markov
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.graphs import Graph
 from fedsim.devices.traces import _Matching
@@ -70,6 +70,10 @@ def _lists(problem: Problem, system: System, strategy: Strategy) -> Iterator[str
     yield from sorted(strategy.settings_listed_by_client())
     if isinstance(system.availability, Bernoulli) and isinstance(system.availability.p, list):
         yield "availability.p"
+    if isinstance(system.availability, Cyclic | Markov):
+        for name in ("online_time", "offline_time"):
+            if isinstance(getattr(system.availability, name, None), list):
+                yield f"availability.{name}"
     if not isinstance(system.edges.by, str):
         yield "edges.by"
     model = getattr(problem, "model", None)
