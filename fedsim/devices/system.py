@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy as np
 
+import fedsim.devices.availability as models
 from fedsim.core.arguments import stored_setting
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.randomness import Randomness
-from fedsim.devices.availability import Always, Availability, Cyclic, Markov
+from fedsim.devices.availability import Always, Availability
 from fedsim.devices.availability.base import ClassCounts
 from fedsim.devices.availability.slotted import counts_rounds
 from fedsim.devices.compute import Compute, LognormalCompute
@@ -130,8 +131,8 @@ class System:
         seconds: dict[str, float] = {}
         for name in ("slot", "online_time", "offline_time"):
             value = getattr(model, name, None)
-            if isinstance(value, list) and isinstance(model, Cyclic | Markov):  # the fastest client sets the pace
-                value = value[np.add(model.online_time, model.offline_time).argmin()]
+            if isinstance(value, list) and isinstance(model, models.Cyclic | models.Markov):
+                value = value[np.add(model.online_time, model.offline_time).argmin()]  # of the fastest client
             if isinstance(value, (int, float)) and value > 0:
                 seconds[name] = value
         if "availability.offline_time" in model.unused_settings():

@@ -11,21 +11,6 @@ states change only at the start of a slot. In *switching* models (:class:`Switch
 change at any time. All times are in seconds, but a slot may also be a round.
 """
 
-from fedsim.devices.availability.base import Always, Availability
-from fedsim.devices.availability.charging import Charging
-from fedsim.devices.availability.label_correlated import LabelCorrelated
-from fedsim.devices.availability.slotted import Bernoulli, Diurnal, Slotted
-from fedsim.devices.availability.switching import Cyclic, Markov, Switching
+from fedsim.core.lazy import attach
 
-__all__ = [
-    "Always",
-    "Availability",
-    "Bernoulli",
-    "Charging",
-    "Cyclic",
-    "Diurnal",
-    "LabelCorrelated",
-    "Markov",
-    "Slotted",
-    "Switching",
-]
+__getattr__, __dir__, __all__ = attach(__name__, __file__)

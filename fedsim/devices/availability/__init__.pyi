@@ -1,0 +1,10 @@
+from .base import Always as Always
+from .base import Availability as Availability
+from .charging import Charging as Charging
+from .label_correlated import LabelCorrelated as LabelCorrelated
+from .slotted import Bernoulli as Bernoulli
+from .slotted import Diurnal as Diurnal
+from .slotted import Slotted as Slotted
+from .switching import Cyclic as Cyclic
+from .switching import Markov as Markov
+from .switching import Switching as Switching
