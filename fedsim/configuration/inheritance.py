@@ -30,6 +30,7 @@ from fedsim.configuration.constructors import check_settings, locate, parameters
 from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
+from fedsim.devices import availability
 from fedsim.legacy.settings import OLD_KEYS, is_old_key
 from fedsim.runs.parts import owned_by, with_owners
 
@@ -117,7 +118,8 @@ def left_out(
         with contextlib.suppress(ConfigError):  # if it concerns this run, building the parts reports it
             lacking = new.lacking(key)
             is_misfit = lacking is None and (key in rejected or new.needs_other_type(key, value))
-            if not (lacking or is_misfit or _is_class(key, value, new)):
+            sets_unit = _sets_unit(key, value, new)
+            if not (lacking or is_misfit or sets_unit or _is_class(key, value, new)):
                 continue
             old = parts_of(_up_to_last(written, layers))
             if lacking is None:
@@ -126,6 +128,14 @@ def left_out(
                 is_same = old.names.get(lacking) == new.names[lacking]
                 found[written] = f"{lacking}={(new.targets if is_same else new.names)[lacking]}"
     return found
+
+
+def _sets_unit(key: str, value: Any, parts: ChosenParts) -> bool:
+    """Return whether a setting turns the durations of the availability model from seconds into rounds."""
+    if (key, value) != ("availability.slot", "round") or "availability" not in parts.targets:
+        return False
+    target = locate(parts.targets["availability"], key)
+    return isinstance(target, type) and issubclass(target, availability.Markov | availability.Cyclic)
 
 
 def _is_class(key: str, value: Any, parts: ChosenParts) -> bool:
@@ -144,6 +154,8 @@ def _replaced_group(key: str, value: Any, old: ChosenParts, new: ChosenParts) ->
     """Return the group of a key if its value only fits the old choice. For a class, ``new`` gets its choice's own."""
     group = key.partition(".")[0]
     if key == group or old.names.get(group) == new.names.get(group):
+        return None
+    if _sets_unit(key, value, old) and _sets_unit(key, value, new):
         return None
     if not _is_class(key, value, new):
         return None if old.needs_other_type(key, value) else group
