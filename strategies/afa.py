@@ -10,6 +10,8 @@ Server      AFA-CD  after every m updates:  x <- x - eta sum_{i in M} w_i G_i, M
                     w_i = 1 / m or n_i / sum_{j in M} n_j
             AFA-CS  stores the latest G_j of every client, 0 at first;  after every m updates:
                     x <- x - eta sum_j p_j G_j, the sum over all clients
+            G_i has eta_l divided out, so a schedule of eta_l does not scale these steps. ``schedule_server_lr``
+            multiplies each step by the schedule's factor for the round to which its last update belongs.
 State       none on clients. AFA-CD: (m + 1) d on the server (x, the last m updates); AFA-CS: also all G_j and their sum
 Traffic     1 d down, 1 d up per update
 Defaults    uniform weights, K uniform from 1 to 20 in every task, no pause between tasks; m is the cohort. eta is a
@@ -38,6 +40,7 @@ from fedsim import (
     Strategy,
     Timer,
     Workload,
+    check_bool,
     check_choice,
     check_int,
     check_number,
@@ -62,8 +65,10 @@ class AfaCd(Strategy):
         pause: mean seconds that a client pauses before each task, exponentially distributed; 0 for no pauses.
         server: the server's optimizer.
         weighting: weights of updates: samples or uniform.
+        schedule_server_lr: True to apply the schedule of the local learning rate to the server's rate, too.
     """
 
+    schedule_server_lr = False
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
     good_rate_times_staleness = 1.0  # for the hint; measured with 50 and 100 clients on the default problem
 
@@ -76,6 +81,7 @@ class AfaCd(Strategy):
         pause: float = 0.0,
         server: PlainStep | None = None,
         weighting: str = "uniform",
+        schedule_server_lr: bool = False,
     ) -> None:
         super().__init__((local if local is not None else LocalSGD()).replace(uploads="gradient"), server)
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
@@ -83,6 +89,8 @@ class AfaCd(Strategy):
         self.buffer_size = check_optional_int("buffer_size", buffer_size, minimum=1)
         self.max_steps = check_int("max_steps", max_steps, minimum=1, maximum=10**9)
         self.pause = check_number("pause", pause, minimum=0, maximum=1e9)
+        if check_bool("schedule_server_lr", schedule_server_lr):
+            self.schedule_server_lr = True
         self.arrived: list[Reply] = []
         """Updates since the last server step."""
 
@@ -149,6 +157,8 @@ class AfaCd(Strategy):
         self.arrived.append(reply)
         if len(self.arrived) >= (self.buffer_size or fed.cohort):
             step = self.server(-self.server_lr * self.gradient(fed))  # self.server is the server's optimizer
+            if self.schedule_server_lr:
+                step = step * self.jobs["train"].schedule((fed.updates - 1) // fed.cohort)
             fed.publish(fed.model + step, used=self.arrived)
             self.arrived = []
 

@@ -9,6 +9,7 @@ Client i    after the warm-up: u_i = b1 m + (1 - b1) g_i + e_i;  sends C(u_i);  
 Server      after the warm-up: u = 1/n sum_i C(u_i) + e;  m <- C(u);  e <- u - m;  x <- x - eta m / (sqrt(v) + eps),
             with v as it was at the end of the warm-up
             C(u) = ||u||_2 / sqrt(d) sign(u) is sent as one number and d bits; sign(0) = 1
+            A schedule of ``local.lr`` does not scale g_i. With ``schedule_server_lr``, it scales eta.
 State       d on a client (e_i), 4 d on the server (x, m, v, e)
 Traffic     1 d down, 1 d up per client and round, after the warm-up d / 32 each way (one bit per number). In the
             first round after the warm-up, clients download m and v, 2 d, from which they compute x.
@@ -39,6 +40,7 @@ from fedsim import (
     Synchronous,
     Task,
     TensorSpec,
+    check_bool,
     check_int,
     check_number,
     row_norms,
@@ -108,8 +110,10 @@ class OneBitAdam(Synchronous):
         beta1: weight b1 of the old momentum m.
         beta2: weight b2 of the old mean square v.
         eps: constant added to the root of v.
+        schedule_server_lr: True to apply the schedule of the local learning rate to the server's rate, too.
     """
 
+    schedule_server_lr = False
     default_sampling = "online"
     all_clients_participate = clients_compute_model = True
 
@@ -121,6 +125,7 @@ class OneBitAdam(Synchronous):
         beta1: float = 0.9,
         beta2: float = 0.999,
         eps: float = 1e-8,
+        schedule_server_lr: bool = False,
     ) -> None:
         local = local if local is not None else LocalSGD()
         local = local.replace(uploads="gradient", steps=1 if local.steps is None else local.steps)
@@ -130,6 +135,8 @@ class OneBitAdam(Synchronous):
         self.beta1 = check_number("beta1", beta1, minimum=0, below=1)
         self.beta2 = check_number("beta2", beta2, minimum=0, below=1)
         self.eps = check_number("eps", eps, above=0)
+        if check_bool("schedule_server_lr", schedule_server_lr):
+            self.schedule_server_lr = True
         self.jobs["signs"] = MomentumSigns.wrapping(local, beta1=self.beta1)
 
     def start(self, fed: Federation) -> None:
@@ -158,4 +165,6 @@ class OneBitAdam(Synchronous):
         if fed.round >= self.warm_up:  # this was round T: from now on, clients send signs and compute x themselves
             self.job, self.sends_model = "signs", False
         step = self.lr * torch.where(self.v > 0, self.m / (self.v.sqrt() + self.eps), 0)
+        if self.schedule_server_lr:
+            step = step * self.jobs["train"].schedule(fed.round - 1)
         return (fed.model - step).to(fed.layout.dtype)

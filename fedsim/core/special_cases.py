@@ -15,6 +15,14 @@ LOWERED_STEPS = "lowered_steps"
 RATE_AFTER_DRAW = "rate_after_draw"
 """The clients' learning rate, with which the server computes, has changed between a round's draw and its start."""
 
+UNSCHEDULED_STEP = "unscheduled_step"
+"""The local learning rate has a schedule, which does not scale the server's step."""
+
+UNSCHEDULED_WARNING = (
+    "the schedule does not scale the server's step, because clients send mean gradients, with local.lr divided out; "
+    "set strategy.schedule_server_lr=true to apply it to the server's rate, too"
+)
+
 AWAITED_GOSSIP = "awaited_gossip"
 """An event has occurred while peers waited for a gossip step that ``Peers.mixing`` does not show."""
 

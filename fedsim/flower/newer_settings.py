@@ -39,6 +39,7 @@ ADDED = {
     "schedule.warmup": AddedSetting("0.9.0", 0),
     "strategy.eval_peers": AddedSetting("0.7.0", "always"),
     "strategy.mix_online_only": AddedSetting("0.7.0", False),
+    "strategy.schedule_server_lr": AddedSetting("0.10.0", ANY),
     "topology.directed": AddedSetting("0.8.0", False),
     "topology.rows": AddedSetting("0.6.0", None),
 }

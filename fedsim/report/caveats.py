@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 
 from fedsim.core.gaps import BYPASSED
-from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
+from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES, UNSCHEDULED_STEP, UNSCHEDULED_WARNING
 from fedsim.report.comparison import Comparison
 from fedsim.report.data_use import data_use_warnings
 from fedsim.report.measures import COSTS, WORDS
@@ -39,7 +39,7 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
-            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run), *_of_bypasses(run)):
+            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run), *_of_bypasses(run), *_of_schedule(run)):
                 affected[line][label] = None
             if (fold := fold_of(run)) and run.clock != "wall" and run.guarantee is not None:
                 affected[_spent_by_folds(fold[1])][label] = None
@@ -59,6 +59,16 @@ def _of_bypasses(run: Run) -> list[str]:
     """Return the run's warnings about a codec or an attack that has missed some messages."""
     lines = run.summary.get(BYPASSED)
     return list(map(str, lines)) if isinstance(lines, list) else []
+
+
+def _of_schedule(run: Run) -> Iterator[str]:
+    """Yield the run's warning that its schedule has missed the server's step. Earlier releases did not record it."""
+    if isinstance(cases := run.summary.get(SPECIAL_CASES), list) and UNSCHEDULED_STEP in cases:
+        yield UNSCHEDULED_WARNING
+    elif run.setting("strategy") in ("afa_cd", "afa_cs", "onebit_adam") and began_in(run) < (0, 10):
+        has_decay = run.setting("schedule") not in (None, "constant")
+        if has_decay or run.setting("schedule.warmup"):
+            yield UNSCHEDULED_WARNING
 
 
 def _of_determinism(run: Run) -> Iterator[str]:

@@ -22,6 +22,8 @@ class Attributes(NamedTuple):
     """The paths of numbers on which stored state depends, each with the consequence of a change during a run."""
     reads_rate: bool = False
     """Whether the server computes with ``Synchronous.rate``."""
+    steps_along_gradients: str = ""
+    """The method in which the server steps along mean gradients, which a schedule of the local rate does not scale."""
 
 
 _OF_COMPASS = ("min_steps", "max_steps", "latest_factor", "speed_momentum")
@@ -31,7 +33,7 @@ _BY_CLASS = {
     "fedsim.strategy.peers.Peers": Attributes(
         state=("models", "replies", "in_round", "mixing", "gossip_steps", "finished")
     ),
-    "fedsim.strategies.afa.AfaCd": Attributes(state=("tasks", "arrived", "gradient")),
+    "fedsim.strategies.afa.AfaCd": Attributes(state=("tasks", "arrived", "gradient"), steps_along_gradients="on_reply"),
     "fedsim.strategies.afa.AfaCs": Attributes(state=("G",)),
     "fedsim.strategies.dfedavg.DFedAvg": Attributes(state=("hub", "gossip_done")),
     "fedsim.strategies.fedadmm.FedADMM": Attributes(
@@ -63,6 +65,7 @@ _BY_CLASS = {
         scales_state=(("jobs.train.penalty", "the server's mean keeps terms with the old value, and stays biased"),)
     ),
     "fedsim.strategies.mifa.FedVARP": Attributes(reads_rate=True),
+    "fedsim.strategies.onebit_adam.OneBitAdam": Attributes(steps_along_gradients="aggregate"),
     "fedsim.strategies.scaffold.Scaffold": Attributes(state=("control",)),
     "fedsim.strategies.scaffold_m.ScaffoldMomentum": Attributes(
         state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta")), reads_rate=True
