@@ -62,7 +62,7 @@ a study:
 only budget and methods are required; run the same command again to continue
 
 fedsim compare NAME runs an included study, such as methods or fedau; fedsim list studies describes them all
-a study file with base: NAME starts from that study, and only states what differs
+a study file with base: NAME or base: FILE starts from that study, and only states what differs
 fedsim compare sites data.path=FOLDER data.label=COLUMN says whether each site, a file in FOLDER, gains by joining
 """
 

@@ -17,6 +17,8 @@ def as_begun(study: Study, folder: Path, is_included: bool) -> tuple[Study, list
 
     This only concerns what an included file gives a method, also as a ``base``. What the user writes always applies.
     """
+    if study.has_own_base:
+        return study, []
     stages = [folder / each for each in (TUNING, FINAL) if (folder / each).is_dir()]
     methods, lines = [], []
     for method in study.methods:

@@ -28,7 +28,7 @@ def chosen_text(study: Study, plan: Plan, chosen: Chosen) -> str:
 
 
 def _narrowed(study: Study, plan: Plan, chosen: Chosen) -> Study:
-    """Return a study without the settings that only the other combinations have used, which it would reject."""
+    """Return a study without the settings that only other combinations or left-out methods use, which it rejects."""
     by_case = {case: dict(values) for case, values in study.chosen.items()}
     methods = []
     for method in study.methods:
@@ -49,12 +49,12 @@ def _narrowed(study: Study, plan: Plan, chosen: Chosen) -> Study:
 
 
 def _unused(methods: Sequence[Method], plan: Plan, chosen: Chosen) -> set[str]:
-    """Return the overrides outside the grids that some combination of these methods uses, but no chosen one."""
+    """Return the overrides outside the grids that some combination of these methods gets, but no chosen one uses."""
     tried, kept = set[str](), set[str]()
     for method in methods:
         for point in plan.points(method):
             overrides = set(plan.fitted(method, point).kept) - set(overrides_of(point))
-            tried |= overrides
+            tried |= overrides | (plan.fitted(method, point).dropped.keys() - overrides_of(point))
             if method.name not in chosen and plan.folds[method.name] != [None]:  # it keeps its grid
                 kept |= overrides
         if method.name in chosen:

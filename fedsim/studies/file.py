@@ -29,6 +29,7 @@ from fedsim.runs.limits import BUDGETS
 from fedsim.studies.claims import read_claims, with_fitting_claims
 from fedsim.studies.limitations import read_limitations
 from fedsim.studies.study import STUDY_KEYS, Grid, Method, Scenario, Study
+from fedsim.studies.tuned_values import TunedValues
 from fedsim.studies.values import plain
 
 LIMITS = (*BUDGETS, "rounds")
@@ -66,16 +67,18 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     """Return the study that a mapping describes.
 
     Args:
-        content: the mapping.
+        content: the mapping, with the content of a base's file in place of its path.
         changes: values that replace shared settings, the budget, ``target``, ``scenarios``, ``vary``, the values of
             the varied setting, a key of ``tuning``, or with ``seed`` the final seeds.
 
     Raises:
         ConfigError: naming the wrong key.
     """
-    content = _mapping("study", plain(content), (*STUDY_KEYS, "base", *IMPORT_KEYS))
+    content = _mapping("study", plain(content))
     stated = study = _study(content, changes)
     if (study.claims or study.title) and "claims" not in changes:
+        while study.claims and "claims" not in content and isinstance(content["base"], Mapping):
+            content = content["base"]
         with contextlib.suppress(ConfigError):  # a file may be complete only with the command line
             stated = _study({"base": content["base"]} if study.claims and "claims" not in content else content, {})
     return with_fitting_claims(study, stated)
@@ -83,9 +86,13 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
 
 def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     """Return :func:`read_study` without a check of whether the claims fit."""
-    content = _on_base(dict(content))
     changes = {full_override(key): each for key, each in changes.items()}
-    keeps_vary = not changes.keys() & {"vary", "~vary"}
+    written, has_own_base = content, isinstance(content.get("base"), Mapping)
+    if has_own_base and "vary" in changes:
+        content = {**content, "vary": changes["vary"]}
+    content = _on_base(content)
+    keeps_vary = "figure" in written and not changes.keys() & {"vary", "~vary"}
+    extends_as_base = "tuning" not in written and not any(key.startswith("tuning.extend") for key in changes)
     _replace_sections(content, changes)
     tuning = _tuning(content.get("tuning"), changes)
     vary = _vary(content.get("vary"), changes)
@@ -100,12 +107,13 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     }
     budget = limits or content.get("budget")
     _check_varied_budget(budget, vary)
-    layers = [_settings("settings", content.get(key)) for key in ("base_settings", "settings")]
-    layers.append(_settings("command line", changes))
+    layers = [*content["layers"], _settings("command line", changes)]
     study = Study(
         settings=merged(*layers),
         layers=layers,
         method_layers=content.get("method_layers", {}),
+        replaced_methods=content.get("replaced_methods", ()),
+        has_own_base=has_own_base,
         budget=_shared_budget(budget, vary, scenarios),
         methods=methods,
         seeds=seeds,
@@ -126,12 +134,14 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         title=_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
-        extend=_extend(tuning.get("extend", 0), methods),
+        extend=_extend(tuning.get("extend", 0), () if extends_as_base else methods),
         prune=check_bool("tuning.prune", tuning.get("prune", False)),
         baseline=_baseline(content.get("baseline"), methods),
     )
     _check_size(study)
     _check_tuning(study)
+    if "tuned" in content and not study.chosen:
+        return replace(study, chosen=content["tuned"].for_cases_of(study))
     return study
 
 
@@ -152,35 +162,84 @@ def _replace_seeds_and_target(content: dict[str, Any], changes: dict[str, Any]) 
             content[name] = value if value is None or isinstance(value, list) else [value]
 
 
-def _on_base(content: dict[str, Any]) -> dict[str, Any]:
-    """Return a study together with the included one that it names as its ``base``, if any.
+def check_base(content: Mapping[str, Any]) -> None:
+    """Check the keys, settings and methods of a base. It may lack what other studies add, such as the budget."""
+    _on_base({"base": plain(content)})
 
-    Shared settings and those of each method are replaced one by one, and all other keys as a whole. The title is not
-    inherited, nor are final seeds that the study tunes with. The result also has ``base_settings`` and
-    :attr:`Study.method_layers`.
+
+def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a study together with its ``base``, which is the content of a study, an included one's name, or None.
+
+    Shared settings and those of each method are replaced one by one, and most other keys as a whole. The result also
+    has ``layers``, ``method_layers`` and ``replaced_methods`` for :class:`Study`, and may have the base's ``tuned``.
     """
-    if (name := content.pop("base", None)) is None:
-        return content
-    if name == "sites":
-        raise ConfigError("base=sites: that study depends on your data; run it, then change runs/sites/chosen.yaml")
-    files = included_studies()
-    base = read_settings(files[check_choice("base", str(name), [each for each in files if each != "sites"])])
-    methods = base["methods"]
-    layers = {label: [_method(label, each).settings, {}] for label, each in methods.items()}
-    for label, value in _mapping("methods", content.get("methods")).items():
-        if value is None:
-            del methods[check_choice("methods: the label to leave out", label, methods)]
-        else:
-            old, new = _method(label, methods.get(label)), _method(label, value)
-            methods[label], layers[label] = _changed(old, new), [old.settings, new.settings]
-    base["base_settings"] = base.pop("settings", None)
-    if content.get("budget") is not None or _vary(content.get("vary"), {}).keys() & LIMITS:
-        for section in (base, *base.get("scenarios", {}).values()):
+    content = _mapping("study", content, (*STUDY_KEYS, "base", *IMPORT_KEYS))
+    name, settings = content.pop("base", None), _settings("settings", content.get("settings"))
+    if name is None:
+        return content | {"layers": [{}, settings]}
+    base = _on_base(name if isinstance(name, Mapping) else _included(name))
+    vary, old_vary = _vary(content.get("vary"), {}), _vary(base.get("vary"), {})
+    scenarios = {
+        label: _labelled(f"scenario {label}", label, each, "partition.alpha: 0.1")
+        for label, each in _mapping("scenarios", base.get("scenarios")).items()
+    }
+    base |= {"title": None, "scenarios": scenarios, "layers": [*base["layers"], settings]}
+    if "chosen" in base or "chosen" in content or "tuned" not in base:
+        chosen = _chosen(base.pop("chosen", None), _mapping("methods", base.get("methods")))
+        base["tuned"] = TunedValues({} if "chosen" in content else chosen, list(scenarios), old_vary)
+    if content.get("budget") is not None or vary.keys() & LIMITS:
+        for section in (base, *scenarios.values()):
             section.pop("budget", None)
-    if "seeds" not in content:
-        tuning = _mapping("tuning", content.get("tuning")).get("seeds")
-        base["seeds"] = [each for each in base["seeds"] if not isinstance(tuning, list) or each not in tuning]
-    return base | {"title": None} | content | {"methods": methods, "method_layers": layers}
+    varied = set[str]()
+    if isinstance(name, Mapping):  # with an included base, released studies rely on other rules
+        varied = vary.keys() - old_vary.keys()
+        _narrow_cases(base, content, old_vary, settings)
+    _merge_methods(base, _mapping("methods", content.pop("methods", None)), varied)
+    if "seeds" in base and isinstance(taken := _mapping("tuning", content.get("tuning")).get("seeds"), list):
+        base["seeds"] = [each for each in _seeds("seeds", base["seeds"]) if each not in taken]
+    return base | content
+
+
+def _included(name: Any) -> dict[str, Any]:
+    if name == "sites":
+        raise ConfigError("base=sites: that study depends on your data; run it, then take base: runs/sites/chosen.yaml")
+    files = included_studies()
+    return read_settings(files[check_choice("base", str(name), [each for each in files if each != "sites"])])
+
+
+def _narrow_cases(base: dict[str, Any], content: dict[str, Any], vary: Grid, settings: Mapping[str, Any]) -> None:
+    """Leave out the scenarios of a base that a study sets to null, and its ``vary`` if the study fixes that setting."""
+    if vary.keys() & {*settings, *_mapping("budget", content.get("budget"))}:
+        del base["vary"]
+    scenarios = _mapping("scenarios", content.get("scenarios"))
+    if base["scenarios"] and None in scenarios.values():
+        for label in [label for label, each in scenarios.items() if each is None]:
+            check_choice("scenarios: the label to leave out", label, base["scenarios"])
+        content["scenarios"] = {key: each for key, each in (base["scenarios"] | scenarios).items() if each is not None}
+
+
+def _merge_methods(base: dict[str, Any], changes: Mapping[str, Any], varied: Collection[str]) -> None:
+    """Change the methods of a base, and what refers to them. They lose their own values of the ``varied`` keys."""
+    before = {label: _method(label, each) for label, each in _mapping("methods", base.get("methods")).items()}
+    methods, layers, tuned = {}, {}, base["tuned"]
+    for label, value in ({label: {} for label in before} | dict(changes)).items():
+        old, new, values = before.get(label, Method(label, {}, {})), _method(label, value), tuned.of_method(label)
+        if label in before and label in changes:
+            base.setdefault("replaced_methods", []).append(replace(old, settings={**old.settings, **values}))
+        if value is None:
+            check_choice("methods: the label to leave out", label, before)
+            tuned = tuned.without(label, values)
+            continue
+        first, *later = base.get("method_layers", {}).get(label, [old.settings])
+        layers[label] = [{**first, **values}, *later, new.settings]
+        # The rounds of a reference line are epochs, so it keeps its own values.
+        freed = () if old.epochs else varied
+        settings = {key: each for key, each in old.settings.items() if key not in freed}
+        methods[label] = _changed(replace(old, settings=settings, grid=old.grid_without(freed)), new)
+        tuned = tuned.without(label, [*freed, *new.settings, *new.grid_keys])
+    if str(base.get("baseline")) in before.keys() - methods.keys():
+        del base["baseline"]
+    base |= {"methods": methods, "method_layers": layers, "tuned": tuned}
 
 
 def _changed(old: Method, new: Method) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.configuration.choices import PARTS, choices, extra_choices, is_extra_choice, is_ours
+from fedsim.configuration.inheritance import choice_settings
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
@@ -23,13 +24,15 @@ CLASSES, PYTHON_PATH = IMPORT_KEYS
 
 
 @contextlib.contextmanager
-def importing(content: Any, trust: bool) -> Iterator[None]:
+def importing(content: Mapping[str, Any], trust: bool) -> Iterator[None]:
     """Within the block, the ``classes`` of a study are choices, and its ``python_path`` is searched for modules.
+
+    So are those of its bases.
 
     Raises:
         ConfigError: if the study has one of these keys, and is not trusted or has a wrong value.
     """
-    given = {key: content[key] for key in IMPORT_KEYS if isinstance(content, Mapping) and content.get(key)}
+    given = {key: content[key] for key in IMPORT_KEYS if content.get(key)}
     if given and not trust:
         raise ConfigError(f"{next(iter(given))}: names code; {REMEDY}")
     targets = _targets(given.get(CLASSES, {}))
@@ -40,7 +43,10 @@ def importing(content: Any, trust: bool) -> Iterator[None]:
     added = [each for each in dict.fromkeys(map(os.path.abspath, folders)) if each not in sys.path]
     sys.path[:0] = added
     try:
-        with extra_choices(targets):
+        base = content.get("base")
+        inherited = importing(base, trust) if isinstance(base, Mapping) else contextlib.nullcontext()
+        with extra_choices(targets), inherited:
+            sys.path[:] = [*added, *(each for each in sys.path if each not in added)]  # before those of the bases
             yield
     finally:
         sys.path[:] = [each for each in sys.path if each not in added]
@@ -57,6 +63,8 @@ def _targets(classes: Any) -> dict[tuple[str, str], str]:
             *modules, name = dotted.split(".")
             if not modules or not all(each.isidentifier() for each in (*modules, name)):
                 raise ConfigError(f"{CLASSES}.{group}: {dotted}: must be module.Name")
+            if is_extra_choice(group, name) and choice_settings(group, name)["_target_"] == dotted:
+                continue  # a study and its base both have it
             is_free = (group, name) in LATER_CHOICES and is_ours(group, name, Path.cwd())
             if (name in choices(group, Path.cwd()) and not is_free) or (group, name) in targets:
                 raise ConfigError(f"{CLASSES}.{group}: {dotted}: there is another {group} of this name; rename yours")

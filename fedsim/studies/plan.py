@@ -15,7 +15,7 @@ from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import left_out_line, merged
 from fedsim.core.concurrency import Allowance, unequal_concurrency
 from fedsim.core.costs import JOULES, limited_costs
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.log import PERSONAL
 from fedsim.core.method_names import METHOD_NAMES
 from fedsim.data.files import TableFile
@@ -26,11 +26,18 @@ from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.monitoring.progress import LiveProgress
+from fedsim.simulation.strategy_checks import schedule_warning
 from fedsim.strategy import Reference
 from fedsim.studies.cases import cases_of
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
-from fedsim.studies.replacements import checked_removals, overrides_of, replaced_keys, unreached_line
+from fedsim.studies.replacements import (
+    checked_removals,
+    overrides_of,
+    replaced_keys,
+    serves_replaced_method,
+    unreached_line,
+)
 from fedsim.studies.splits import brought_splits
 from fedsim.studies.study import Method, Study, distinct_points, point_key, points_of
 from fedsim.studies.trust import WaryComposer
@@ -318,7 +325,11 @@ class Plan:
             replace(each, settings=used(each.settings, [one for one in self.methods if one.label == each.label]))
             for each in study.methods
         ]
-        self.study = replace(study, settings=used(study.settings, self.methods), methods=methods)
+        chosen = {case: dict(values) for case, values in study.chosen.items()}
+        for each in self.methods:
+            if each.label in chosen.get(each.case, ()):
+                chosen[each.case][each.label] = used(chosen[each.case][each.label], [each])
+        self.study = replace(study, settings=used(study.settings, self.methods), methods=methods, chosen=chosen)
 
     def _kept(self, methods: Sequence[Method]) -> set[str]:
         return {override for each in methods for fitted in self._fitted_of(each) for override in fitted.kept}
@@ -340,19 +351,27 @@ class Plan:
         is_replaced = any(each.name in self._replaced.get(override, ()) for each in methods)
         if unreached := unreached_line(self.study, key, value, methods, is_of_scenario=bool(where)):
             self._warn_now(where + unreached)
-        if is_replaced or key.startswith("~") or override in self._kept(methods):
+        is_used = is_replaced or key.startswith("~") or override in self._kept(methods)
+        if is_used or self._is_left_over(key, override, labels, is_dropped=bool(errors)):
             if errors:
                 who = self._who(errors, methods)
                 self.notes.append(where + left_out_line([override], who, errors.values()))
                 self._warn_now(self.notes[-1])
         elif errors:
-            base, _, typed = self.study.layers
-            is_inherited = not where and key not in typed and (key in base or typed.keys() & GROUPS)
+            *bases, _, typed = self.study.layers
+            is_inherited = not where and key not in typed and (key in merged(*bases) or typed.keys() & GROUPS)
             hint = f" (the override '~{key_of(key)}' removes it)" if is_inherited else ""
             raise ConfigError(f"{where}{next(iter(errors.values()))}{hint}")
         elif not unreached:
             owner = "method" if cases else "scenario"
             self._warn_now(f"{where}{override}: has no effect, because every {owner} has its own value; leave it out")
+
+    def _is_left_over(self, key: str, override: str, cases: Collection[str], is_dropped: bool) -> bool:
+        """Return whether a file has a shared setting for methods that the study leaves out of its base."""
+        *_, file, typed = self.study.layers
+        if key in typed or (key in file and not is_dropped):
+            return False
+        return any(serves_replaced_method(self._studies[case], override, self.composer) for case in cases)
 
     def _check_varied(self, key: str, values: Sequence[Any]) -> None:
         """Reject a value that changes no method, and name the methods that are the same for all values."""
@@ -413,6 +432,8 @@ class Plan:
             rivals = self._allowed.setdefault((method.case, assembly.clients), {})
             rivals[method.label] = max(allowed, rivals.get(method.label, allowed))
         self._check_claims(method, assembly)
+        if line := schedule_warning(assembly.strategy):
+            warn_once(line)
         if self._checks.runs_here:
             self.checked.add(without_seed(run.config, run.choices))
         self._note_folds(method, getattr(assembly.problem, "data", None))

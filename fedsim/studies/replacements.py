@@ -18,6 +18,7 @@ from fedsim.runs.trust import distrusting
 from fedsim.studies.study import Method, Study
 from fedsim.studies.trust import REMEDY, WaryComposer, _danger
 from fedsim.studies.values import value_text
+from fedsim.sweeps.shared_settings import fit
 
 
 def overrides_of(settings: Layer) -> list[str]:
@@ -43,21 +44,41 @@ def replaced_keys(
     is_wary = isinstance(composer, WaryComposer)
 
     def parts_of(layer: Layer) -> ChosenParts:
-        if is_wary:  # `check_names` has not seen the values that the command line has replaced
+        if is_wary:  # `check_names` has not seen the values that later layers have replaced
             layer = {key: each for key, each in layer.items() if settings.get(key) == each or not _danger(key, each)}
         return composer.parts(overrides_of(layer))
 
-    base, file, typed = study.layers
+    *bases, file, typed = study.layers
     of_scenario = study.scenarios[scenario].settings if scenario else {}
-    of_base, own = study.method_layers.get(method.label, ({}, method.settings))
+    *of_bases, own = study.method_layers.get(method.label, ({}, method.settings))
     if "strategy" in settings:  # shared settings are written for the methods' strategies, and not for the default
         file = {"strategy": settings["strategy"], **file}
-    checked = {*(typed.keys() - of_scenario.keys() - of_base.keys()), *study.vary, *own, *method.grid_keys}
+        if study.has_own_base:
+            bases = [{"strategy": settings["strategy"]}, *bases]
+    checked = {*(typed.keys() - of_scenario.keys() - merged(*of_bases).keys()), *study.vary, *own, *method.grid_keys}
     with distrusting(REMEDY) if is_wary else contextlib.nullcontext(), contextlib.suppress(ConfigError):
         new = composer.parts(overrides_of(settings))
-        found = left_out([base, file, typed, of_scenario, of_base], new, parts_of, rejected)
+        found = left_out([*bases, file, typed, of_scenario, *of_bases], new, parts_of, rejected)
         return {key: choice for key, choice in found.items() if key in settings and key not in checked}
     return {}  # the check of the run reports the error
+
+
+def serves_replaced_method(case: Study, override: str, composer: Composer) -> bool:
+    """Return whether a method that a study leaves out of its base, or changes, uses a shared setting in a case.
+
+    The result is also True if such a method cannot be built, as when it needs code that is not trusted.
+    """
+    for method in case.replaced_methods:
+        for point in method.points:
+            own = {**method.settings, **point}
+            try:
+                if isinstance(composer, WaryComposer) and any(_danger(*each) for each in own.items()):
+                    return True
+            except ConfigError:  # an unknown choice
+                return True
+            if override in fit(overrides_of(merged(case.settings, own)), composer).kept:
+                return True
+    return False
 
 
 def checked_removals(study: Study) -> Study:
@@ -100,8 +121,8 @@ def checked_removals(study: Study) -> Study:
 
 def replaced_parts(study: Study, changes: Mapping[str, Any]) -> list[str]:
     """Return the overrides that give a study other parts, or another target, than its title was written for."""
-    base, file, typed = study.layers
-    before = merged(_of_experiment(file), base, file)
+    *bases, file, typed = study.layers
+    before = merged(_of_experiment(file), *bases, file)
     keys = {"experiment", *PARTS, *(f"{group}._target_" for group in PARTS)}
     words = [
         key if key.startswith("~") else f"{key}={value}"
@@ -114,16 +135,16 @@ def replaced_parts(study: Study, changes: Mapping[str, Any]) -> list[str]:
 
 
 def unreached_line(study: Study, key: str, value: Any, methods: Sequence[Method], is_of_scenario: bool) -> str | None:
-    """Return a warning if methods keep an included study's value in place of the user's shared one; otherwise None."""
-    _, file, typed = study.layers
+    """Return a warning if methods keep the value of a base or an included study in place of the user's shared one."""
+    *_, file, typed = study.layers
     if study.is_included:
         is_users = key in typed and not is_of_scenario
     else:
         is_users = key in typed or key in file or is_of_scenario
     labels: dict[str, None] = {}
     for method in methods:
-        of_base, of_file = study.method_layers.get(method.label, ({}, {}))
-        is_inherited = key in of_base and key not in of_file and key not in method.grid_keys
+        *of_bases, of_file = study.method_layers.get(method.label, ({}, {}))
+        is_inherited = key in merged(*of_bases) and key not in of_file and key not in method.grid_keys
         differs = key in method.grid_keys or method.settings.get(key, value) != value
         if is_users and differs and (study.is_included or is_inherited):
             labels[method.label] = None

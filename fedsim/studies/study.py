@@ -134,9 +134,13 @@ class Study:
     stated: Study | None = field(default=None, compare=False, repr=False)
     """The study for which the claims were stated: without overrides, or its base."""
     layers: Sequence[Mapping[str, Any]] = field(default=({}, {}, {}), compare=False, repr=False)
-    """The shared settings of the base, of the file and of the command line."""
+    """The shared settings of each base, of the file and of the command line."""
     method_layers: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict, compare=False, repr=False)
-    """For each method of the base, its settings there and in the file."""
+    """With a base, the settings of each method in the bases, and last those in the file."""
+    replaced_methods: Sequence[Method] = field(default=(), compare=False, repr=False)
+    """The methods of the bases that the study leaves out or changes, as they are there."""
+    has_own_base: bool = field(default=False, compare=False, repr=False)
+    """Whether it has a base that is no included study."""
     has_default_tuning: bool = field(default=False, compare=False, repr=False)
     """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
     limitations: Sequence[Limitation] = field(default=(), compare=False)

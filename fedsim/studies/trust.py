@@ -9,7 +9,7 @@ from typing import Any
 from omegaconf import DictConfig
 from typing_extensions import override
 
-from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices
+from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, choices, is_extra_choice
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.deriving import Composed
 from fedsim.configuration.resolving import resolved
@@ -49,11 +49,12 @@ def check_names(study: Study, given: Mapping[str, Any]) -> None:
 
 def _check(settings: Iterable[tuple[str, Any]], where: str = "") -> None:
     for key, value in settings:
-        if reason := _danger(key.lstrip("+"), value):
+        if reason := _danger(key, value):
             raise ConfigError(f"{where}{key}={value}: {reason}; {REMEDY}")
 
 
 def _danger(key: str, value: Any) -> str | None:
+    key = key.lstrip("+")
     if key.partition(".")[0] in EXECUTION:
         return "may reach other machines or folders, and belongs on the command line"
     if "${" in str(value):
@@ -61,6 +62,8 @@ def _danger(key: str, value: Any) -> str | None:
     if "_target_" in key or any("_target_" in str(name) for _, section in sections(value) for name in section):
         return "names code"
     if key in GROUPS and value is not None:
+        if is_extra_choice(key, str(value)):
+            return "is your own code, which the file of the base could use"
         files = choices(key, Path.cwd())
         if key == "experiment" and str(value).endswith((".yaml", ".yml")):
             return "is a file, which may name code"
