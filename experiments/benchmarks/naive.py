@@ -15,13 +15,7 @@ from experiments.benchmarks.workloads import Workload
 def run(commands: Commands, tensors_path: str, workload: Workload, device: str) -> None:
     """Train a workload for as many rounds as the commands say."""
     torch.manual_seed(0)
-    if workload.model == "resnet18_gn":
-        from experiments.benchmarks.tensors import module_of
-
-        module = module_of(workload)
-    else:
-        module = build(workload)
-    loop = loop_for(workload, Tensors(tensors_path).to(device), module.to(device))
+    loop = loop_for(workload, Tensors(tensors_path).to(device), build(workload).to(device))
     while count := commands.next_rounds(loop.model):
         for _ in range(count):
             loop.round()

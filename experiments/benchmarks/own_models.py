@@ -65,9 +65,9 @@ class SmallMlp(nn.Module):
         return self.head(functional.relu(self.hidden(torch.flatten(x, 1))))
 
 
-def resnet() -> Any:
+def resnet(stem: str = "cifar") -> Any:
     """Return ResNet-18 with GroupNorm."""
-    return ResNet18Gn().build((3, 32, 32), CLASSES)
+    return ResNet18Gn(stem=stem).build((3, 32, 32), CLASSES)
 
 
 def resnet_with_batch_norm() -> nn.Module:
@@ -77,6 +77,18 @@ def resnet_with_batch_norm() -> nn.Module:
         if isinstance(part, nn.GroupNorm):
             model.set_submodule(name, nn.BatchNorm2d(part.num_channels))
     return model
+
+
+def vgg() -> nn.Module:
+    """Return VGG-11 with BatchNorm, for images of 32x32 pixels or fewer."""
+    layers: list[nn.Module] = []
+    inputs = 3
+    for stage in ((64,), (128,), (256, 256), (512, 512), (512, 512)):
+        for width in stage:
+            layers += [nn.Conv2d(inputs, width, 3, padding=1), nn.BatchNorm2d(width), nn.ReLU(inplace=True)]
+            inputs = width
+        layers.append(nn.MaxPool2d(2, ceil_mode=True))
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(512, CLASSES))
 
 
 def frozen_resnet() -> nn.Module:
@@ -97,6 +109,9 @@ class Row:
         rounds: timed rounds.
         momentum: whether SGD has momentum and weight decay.
         every: whether each position of a text has a label.
+        both_formats: whether the loop is also timed with the channels last.
+        channels_last: fedsim's setting.
+        lr: the learning rate. In a deep network, a low one keeps rounding errors from growing.
     """
 
     what: str
@@ -108,6 +123,9 @@ class Row:
     rounds: int
     momentum: bool = False
     every: bool = False
+    both_formats: bool = False
+    channels_last: bool = False
+    lr: float = 0.01
 
     def shortened(self) -> Row:
         """Return the row for the short form, which only compares the models."""
@@ -115,11 +133,15 @@ class Row:
         return replace(self, shape=(3, 16, 16) if is_resnet else self.shape, batch=4, steps=2, rounds=0)
 
 
+_WIDE = Row("ResNet-18 with GroupNorm", resnet, (3, 32, 32), 32, 1, 2, 5, both_formats=True, lr=1e-5)
+
 ROWS = {
     "own_cnn": Row("a small CNN as a class", SmallCnn, (3, 32, 32), 32, 4, 10, 15, momentum=True),
     "own_mlp": Row("an MLP as a class", SmallMlp, (1, 28, 28), 10, 10, 30, 15),
-    "resnet_gn": Row("ResNet-18 with GroupNorm", resnet, (3, 32, 32), 32, 1, 2, 7),
-    "resnet_bn": Row("ResNet-18 with BatchNorm", resnet_with_batch_norm, (3, 32, 32), 32, 1, 2, 7, momentum=True),
+    "resnet_gn": _WIDE,
+    "resnet_bn": replace(_WIDE, what="ResNet-18 with BatchNorm", make=resnet_with_batch_norm, momentum=True),
+    "resnet_7x7": replace(_WIDE, what="`resnet_gn` with a 7x7 stem", make=partial(resnet, "torchvision"), steps=5),
+    "vgg": replace(_WIDE, what="VGG-11 with BatchNorm", make=vgg, steps=3, channels_last=True),
     "frozen": Row("a head on a frozen ResNet-18", frozen_resnet, (3, 32, 32), 16, 1, 5, 3),
     "lstm": Row("an LSTM", lambda: CharLstm().build((80,), CHARACTERS), (80,), 10, 2, 4, 3),
     "transformer": Row(
@@ -168,9 +190,13 @@ def measure(row: Row) -> dict[str, float]:
     classes, targets = CHARACTERS if is_text else CLASSES, "sequence" if row.every else "classes"
     x, y = torch.randint(classes, size) if is_text else torch.randn(size), torch.randint(classes, size[: 1 + row.every])
     data = fedsim.Dataset(x, y, x[:2], y[:2], classes, train_ids=torch.arange(len(x)) // row.batch, targets=targets)
-    problem = fedsim.Classification(data, model, Natural(), targets=targets, validation=0)
-    settings = {"lr": 0.01} | ({"momentum": 0.9, "weight_decay": 5e-4} if row.momentum else {})
+    problem = fedsim.Classification(
+        data, model, Natural(), targets=targets, validation=0, channels_last=row.channels_last
+    )
+    settings = {"lr": row.lr} | ({"momentum": 0.9, "weight_decay": 5e-4} if row.momentum else {})
     plain = copy.deepcopy(model)
+    plain_last = copy.deepcopy(model).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    speeds_last: list[float] = []
     times: list[tuple[float, float]] = []
     found, began = {}, time.process_time()
 
@@ -183,6 +209,10 @@ def measure(row: Row) -> dict[str, float]:
         batches, began = [(x[each], y[each]) for each in rows], time.process_time()
         plain_round(plain, batches, row.steps, settings)
         times.append((time.process_time() - began, ours))
+        if row.both_formats and row.rounds:
+            began = time.process_time()
+            plain_round(plain_last, batches, row.steps, settings)
+            speeds_last.append(times[-1][0] / (time.process_time() - began))
         if len(times) == 1:
             wanted = plain.state_dict()
             difference = _distance(problem.state_dict(sim.model), wanted) / _distance(model.state_dict(), wanted)
@@ -202,6 +232,8 @@ def measure(row: Row) -> dict[str, float]:
             raise RuntimeError(f"{row.what}: the models differ by {found['difference']:.2g} of their change") from None
     if not row.rounds:
         return found
+    if speeds_last:
+        found["last"] = statistics.median(speeds_last[1:])
     speed = statistics.median(loop / ours for loop, ours in times[1:])
     return found | {"speed": speed, "loop": statistics.median(loop for loop, _ in times[1:])}
 
@@ -223,11 +255,12 @@ def measure_own_models(report: Report, names: Sequence[str], short: bool) -> Non
         row = ROWS[name].shortened() if short else ROWS[name]
         what = f"{name}: {row.what}, batch {row.batch}, {row.steps} steps"
         times = ["", ""] if short else [f"{1000 * numbers['loop']:.0f}", f"{numbers['speed']:.2f}"]
-        lines.append([what, f"{numbers['difference']:.0e}", *times])
+        last = f"{numbers['last']:.2f}" if "last" in numbers else ""
+        lines.append([what, f"{numbers['difference']:.0e}", *times, last])
         report.results |= {} if short else {name: numbers["speed"]}
     report.add(
         "## People's own models: speed per core, relative to a loop with torch.optim",
-        markdown(["", "models agree to", "loop, CPU ms / round", "fedsim inline"], lines),
+        markdown(["", "models agree to", "loop, CPU ms / round", "fedsim inline", "loop, channels last"], lines),
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -48,11 +49,28 @@ class Tensors:
         return self
 
 
+def _normalised(inputs: int, outputs: int, size: int, stride: int = 1) -> list[nn.Module]:
+    return [nn.Conv2d(inputs, outputs, size, stride, size // 2, bias=False), nn.GroupNorm(2, outputs)]
+
+
+class _Block(nn.Module):
+    """A residual block of ResNet-18, which halves the image if it doubles the channels."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        first = _normalised(inputs, outputs, 3, outputs // inputs)
+        self.body = nn.Sequential(*first, nn.ReLU(), *_normalised(outputs, outputs, 3))
+        self.shortcut = nn.Identity() if inputs == outputs else nn.Sequential(*_normalised(inputs, outputs, 1, 2))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return torch.relu(self.body(x) + self.shortcut(x))
+
+
 def build(workload: Workload) -> nn.Module:
     """Return a module for a workload. Its weights must be replaced by the common ones of :class:`Tensors`.
 
     Raises:
-        ValueError: for a model that only fedsim can build.
+        ValueError: for an unknown model.
     """
     if workload.model == "logistic":
         return nn.Sequential(nn.Flatten(), nn.Linear(784, CLASSES))
@@ -75,7 +93,11 @@ def build(workload: Workload) -> nn.Module:
             nn.ReLU(),
             nn.Linear(512, CLASSES),
         )
-    raise ValueError(f"model={workload.model}: must be logistic, mlp, lenet or cnn")
+    if workload.model == "resnet18_gn":
+        blocks = [_Block(*widths) for widths in pairwise((64, 64, 64, 128, 128, 256, 256, 512, 512))]
+        head = [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, CLASSES)]
+        return nn.Sequential(*_normalised(workload.shape[0], 64, 3), nn.ReLU(), *blocks, *head)
+    raise ValueError(f"model={workload.model}: must be logistic, mlp, lenet, cnn or resnet18_gn")
 
 
 def optimizer_for(method: str, parameters: Iterable[Tensor], lr: float) -> torch.optim.Optimizer:

@@ -34,13 +34,13 @@ class Target:
 
 SPEEDS = {
     "W1a": 4.5, "W1c": 2.3, "W1b": 1.8, "W2a": 1.35, "W2b": 1.2, "W3": 4.0, "momentum": 2.2, "scaffold": 2.0,
-    "scaffold_m": 2.0, "fedadmm": 2.0, "fedsam": 1.8, "dfedsam_mgs": 1.8, "adam": 1.3, "lenet": 1.2,
+    "scaffold_m": 2.0, "fedadmm": 2.0, "fedsam": 1.8, "dfedsam_mgs": 1.8, "adam": 1.3, "lenet": 1.2, "W4": 2.0,
 }  # fmt: skip
 """Speed per core of one process, relative to the naive loop of the same method, by workload."""
 
 OWN_SPEEDS = {
-    "own_cnn": 2.0, "own_mlp": 3.0, "resnet_gn": 1.0, "resnet_bn": 1.0, "frozen": 4.0, "lstm": 1.0, "transformer": 1.0,
-    "cnn_bn": 1.5, "cnn_gn": 1.5, "wide_bn": 1.3, "wide_gn": 1.3,
+    "own_cnn": 2.0, "own_mlp": 3.0, "resnet_gn": 2.0, "resnet_bn": 2.0, "frozen": 4.0, "lstm": 1.0, "transformer": 1.0,
+    "cnn_bn": 1.5, "cnn_gn": 1.5, "wide_bn": 1.3, "wide_gn": 1.3, "resnet_7x7": 1.6, "vgg": 1.7,
 }  # fmt: skip
 """The same for people's own models, relative to a loop with ``torch.optim``."""
 

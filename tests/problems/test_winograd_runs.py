@@ -222,7 +222,7 @@ def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_torch, tmp
 def test_a_resumed_deployment_has_the_bits_of_a_simulation(began_with_torch, tmp_path, monkeypatch, batches):
     monkeypatch.setattr(ResNet18Gn, "build", lambda self, shape, outputs: block())
     np.savez(tmp_path / "data.npz", x=np.random.default_rng(0).random((45, 8, 8)), y=np.arange(45) % 3)
-    words = "problem=classification", "partition=iid", "data=file", f"data.path={tmp_path / 'data.npz'}"
+    words = "problem=classification", "partition=iid", "data=npz", f"data.path={tmp_path / 'data.npz'}"
     grid = grid_of(tmp_path, *words, "model=resnet18_gn", "rounds=2")
     with monkeypatch.context() as earlier:
         if began_with_torch:

@@ -65,7 +65,7 @@ def our_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
 
 @pytest.mark.repeats_except(1)
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("name", [name for name in WORKLOADS if name not in ("W1b", "W1c", "W2b")])
+@pytest.mark.parametrize("name", [name for name in WORKLOADS if name not in ("W1b", "W1c", "W2b", "W4")])
 def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, tmp_path: Path) -> None:
     workload = replace(WORKLOADS[name], cohort=2 if name == "W2a" else 10).without_randomness()
     path = tensors.write(workload, tmp_path)
@@ -144,7 +144,7 @@ def test_the_workload_tensors_are_the_same_for_all(tmp_path: Path) -> None:
     assert torch.equal(problem.initial(), torch.cat([part.reshape(-1) for part in given.initial.values()]))
 
 
-@pytest.mark.parametrize("name", ["W1a", "W2a", "W3", "lenet"])
+@pytest.mark.parametrize("name", ["W1a", "W2a", "W3", "lenet", "W4"])
 def test_the_plain_module_is_fedsims(name: str) -> None:
     workload = WORKLOADS[name]
     theirs, own = plain.build(workload), tensors.module_of(workload)
