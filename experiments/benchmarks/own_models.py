@@ -214,9 +214,7 @@ def measure(row: Row) -> dict[str, float]:
             plain_round(plain_last, batches, row.steps, settings)
             speeds_last.append(times[-1][0] / (time.process_time() - began))
         if len(times) == 1:
-            wanted = plain.state_dict()
-            difference = _distance(problem.state_dict(sim.model), wanted) / _distance(model.state_dict(), wanted)
-            found["difference"] = difference
+            found["difference"] = _difference(model, problem.state_dict(sim.model), plain.state_dict())
         if len(times) > row.rounds or not found["difference"] <= AGREEMENT:
             raise _EnoughError  # the end of a run would evaluate the model
         began = time.process_time()
@@ -242,8 +240,17 @@ class _EnoughError(Exception):
     """Ends a run that has made all timed rounds."""
 
 
-def _distance(one: dict[str, Tensor], other: dict[str, Tensor]) -> float:
-    names = [name for name in one if one[name].is_floating_point()]
+def _difference(start: nn.Module, found: dict[str, Tensor], wanted: dict[str, Tensor]) -> float:
+    """Return the distance of two models as a share of their change. Running statistics would hide that of weights."""
+    shares = []
+    for tensors in (start.named_parameters(), start.named_buffers()):
+        names = [name for name, each in tensors if name in wanted and each.is_floating_point()]
+        if change := _distance(start.state_dict(), wanted, names):
+            shares.append(_distance(found, wanted, names) / change)
+    return max(shares)
+
+
+def _distance(one: dict[str, Tensor], other: dict[str, Tensor], names: Sequence[str]) -> float:
     return math.sqrt(sum(float((one[name] - other[name]).square().sum()) for name in names))
 
 

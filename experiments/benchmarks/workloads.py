@@ -102,7 +102,7 @@ WORKLOADS = {
         ),
         replace(_BATCH_32, name="adam", method="adam", lr=0.001),
         replace(_BATCH_32, name="lenet", model="lenet", samples=160, method="momentum"),
-        Workload("W4", "resnet18_gn", clients=2, cohort=2, samples=64, batch=32, sets=2, shape=(3, 32, 32), lr=0.001),
+        Workload("W4", "resnet18_gn", clients=2, cohort=2, samples=64, batch=32, sets=2, shape=(3, 32, 32), lr=1e-4),
     )
 }
 """The workloads for CPUs, by name."""
