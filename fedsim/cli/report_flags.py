@@ -17,7 +17,8 @@ def add_table_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--columns", metavar="KEY,...", help="settings in the columns of --table (data,partition)")
     parser.add_argument(
         "--value",
-        help="for --table: late (mean over the last fifth of a run; default), final, or best on validation data",
+        help="for --table: late (mean over the last fifth of a run; default), final, best on validation data, "
+        "or rounds, time, bytes or joules to the target",
     )
 
 

@@ -21,7 +21,9 @@ from fedsim.plots.style import COLOURS, ROUND_STEPS, axes_for, format_axes, grou
 from fedsim.plots.text import literal
 from fedsim.plots.theme import own_cycle
 from fedsim.runs import Run, main_metric
+from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Runs
+from fedsim.runs.meanings import readable_name
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -71,7 +73,8 @@ def client_metrics(
     if x != "time":
         drawn.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, integer=True))
     drawn.set_xlabel(literal(X_LABELS.get(x, f"{run.clock} time (s)")), fontsize=label_size())
-    drawn.set_ylabel(f"{literal(metric.replace('_', ' '))}\nof each client (seed {run.seed})", fontsize=label_size())
+    name = readable_name(metric, labels_of([[run]]))
+    drawn.set_ylabel(f"{literal(name)}\nof each client (seed {run.seed})", fontsize=label_size())
     if ax is None:
         explain(drawn, client_legend([drawn]), "", True)
     return drawn

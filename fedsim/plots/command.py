@@ -42,7 +42,7 @@ from fedsim.plots.options import (
     set_limits,
     style_of,
 )
-from fedsim.plots.panels import case_curves, case_looks
+from fedsim.plots.panels import case_curves, case_looks, data_of
 from fedsim.plots.single_run import with_lowest_seed
 from fedsim.plots.style import (
     COLUMN,
@@ -302,12 +302,14 @@ def _figure_of_groups(kind: FigureType, groups: Groups, looks: Looks, width: flo
 def _figure_of_clients(
     kind: FigureType, groups: Groups, metric: str | None, looks: Looks, width: float, options: CurveOptions
 ) -> Figure:
-    """Return the curves of clients, with one metric and one y axis for all groups, which include the references."""
+    """Return the clients' curves, with one metric for all groups and references, and one y axis for each data set."""
     with _readable_records(groups):
         metric = chosen_metric(with_lowest_seed(next(iter(groups.values()))), metric)
         kind = replace(kind, draw=partial(client_metrics, metric=metric))
         figure, panels = _figure_with_panels(kind, groups, looks, width, options)
-    share_y(panels, link=False)
+    data = [data_of([runs]) for runs in groups.values()]
+    for each in set(data):
+        share_y([panel for panel, its in zip(panels, data, strict=True) if its == each], link=False)
     for panel in panels:
         set_limits(panel, options)
     if looks.legend is not False:

@@ -43,8 +43,9 @@ from fedsim.plots.style import (
 )
 from fedsim.plots.text import literal
 from fedsim.runs import Run, main_metric
+from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
-from fedsim.runs.meanings import metric_title
+from fedsim.runs.meanings import metric_title, readable_name
 from fedsim.runs.own_rows import OWN_ROWS, is_judged_on_other_sites, own_means
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
@@ -229,10 +230,11 @@ def _label_axes(ax: Axes, x: XAxis, metric: str, runs: Sequence[Run], geometric:
     clocks = {run.clock for run in runs}
     time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
     ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=label_size())
-    plain_title = metric.replace("_", " ")
+    labels = labels_of([runs])
+    plain_title = readable_name(metric, labels)
     if geometric:
         plain_title += " (geometric mean)"
-    title = metric_title(metric, runs, plain_title)
+    title = plain_title if metric in labels else metric_title(metric, runs, plain_title)
     ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
     if x in ("round", "updates") and ax.get_xscale() == "linear":
         ax.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, integer=True))
@@ -410,8 +412,9 @@ def draw_overview(
     if len(handles) > MAXIMUM_LEGEND:
         handles, name = [], f"{len(groups)} groups, too many for a legend" + (f"; {name}" if name else "")
     if targets:
-        remark = f" ({target_metric.replace('_', ' ')})" if target_metric and target_metric != metric else ""
-        label = f"target {', '.join(f'{target:g}' for target in targets)}{remark}"
+        label = f"target {', '.join(f'{target:g}' for target in targets)}"
+        if target_metric and target_metric != metric:
+            label += f" ({readable_name(target_metric, labels_of(groups.values()))})"
         for panel in others:
             mark_targets(panel, targets, label, options)
         handles.append(mark_targets(first, targets, label, options))

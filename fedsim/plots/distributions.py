@@ -16,7 +16,9 @@ from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style
 from fedsim.plots.style import axes_for, axis_label, format_axes, label_size, propose_ylim
 from fedsim.runs import Run
+from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Runs, as_groups, without_references
+from fedsim.runs.meanings import readable_name
 from fedsim.runs.results import Floats
 
 MAXIMUM_BINS = 40
@@ -102,8 +104,9 @@ def client_accuracy(
         drawn.add_line(line)
     drawn.autoscale_view()
     propose_ylim(drawn, 0, 1.02)
+    name = readable_name(metric, labels_of(groups.values()))
     drawn.set_xlabel(
-        axis_label(drawn, f"final {metric.replace('_', ' ')} on held-out examples of a client", ax is None),
+        axis_label(drawn, f"final {name} on held-out examples of a client", ax is None),
         fontsize=label_size(),
     )
     drawn.set_ylabel("share of clients", fontsize=label_size())

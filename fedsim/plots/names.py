@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from fedsim.core.method_names import METHOD_NAMES
 from fedsim.runs import Run
 from fedsim.runs.choice_names import choice_of
+from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.labels import own_mark, strategy_name
 
 # Runs from Python have the name of their class, such as AfaCd, in lower case.
@@ -33,6 +34,8 @@ def method_of(run: Run) -> str:
 
 def shown_label(label: str, runs: Sequence[Run]) -> str:
     """Return the label of a group for a paper: ``fedbuff, buffer_size=5`` becomes ``FedBuff, buffer_size=5``."""
+    for key, text in labels_of([runs]).items():
+        label = label.replace(f", {key}=", f", {text}=")
     name, comma, settings = label.partition(", ")
     mark = own_mark(runs[0])
     name = name.removesuffix(mark)

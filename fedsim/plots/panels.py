@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from matplotlib.artist import Artist
@@ -21,6 +21,8 @@ from fedsim.plots.theme import magnification
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
+from fedsim.runs.grouping.run_values import DATA_HASH
+from fedsim.runs.provenance.loaded_data import EXAMPLES
 
 __all__: list[str] = []
 
@@ -106,7 +108,7 @@ def all_methods(cases: Sequence[Case]) -> Groups:
 
 def case_looks(cases: Sequence[Case], style: StyleOptions | None, ax: Axes | None = None) -> Looks:
     """Return the looks of the methods of all cases. The option ``labels`` may also name the varied setting."""
-    style, key, text = style or {}, cases[0].setting, literal(cases[0].setting_label or cases[0].setting)
+    style, key, text = style or {}, cases[0].setting, literal(cases[0].setting_name)
     if isinstance(labels := style.get("labels"), Mapping) and key in labels:
         text = own_labels(labels, {key: [key]})[key]
         style = {**style, "labels": {name: each for name, each in labels.items() if name != key}}
@@ -132,13 +134,13 @@ def case_curves(
     values = len({case.value for case in cases})
     figure, panels = panel_grid([case_title(case, looks) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
     methods, name, target = looks.select(all_methods(cases)), "", list[Artist]()
-    by_metric: dict[str, list[Axes]] = {}
+    by_metric: dict[Hashable, list[Axes]] = {}
     contents = _contents(cases, options, looks) * len(x)
     for panel, (case, axis), (groups, metric, scale) in zip(panels, places, contents, strict=True):
         if not groups:
             continue
         if panel.get_autoscaley_on():  # otherwise the user has set its limits
-            by_metric.setdefault(metric, []).append(panel)
+            by_metric.setdefault((metric, data_of(groups.values())), []).append(panel)
         own: CurveOptions = {**options, "yscale": scale}
         if axis != x[0]:
             own["xlim"] = None
@@ -156,12 +158,22 @@ def case_curves(
 
 
 def _contents(cases: Sequence[Case], options: CurveOptions, looks: Looks) -> list[_CaseView]:
-    """Return what each case shows. Cases with the same metric have the same scale."""
+    """Return what each case shows. Cases with the same metric and data have the same scale."""
     drawn = [prefer_evaluated(looks.select(case.groups), lambda _: None, case.metric) for case in cases]
     runs = [[run for group in groups.values() for run in group] for groups in drawn]
     metrics = [(case.metric or default_metric(own)) if own else "" for case, own in zip(cases, runs, strict=True)]
+    keys = [(metric, data_of([own])) for metric, own in zip(metrics, runs, strict=True)]
     scales = {}
-    for metric in set(metrics):
-        alike = [run for own, its in zip(runs, metrics, strict=True) if its == metric for run in own]
-        scales[metric] = options.get("yscale") or default_scale(alike, metric)
-    return [_CaseView(groups, metric, scales[metric]) for groups, metric in zip(drawn, metrics, strict=True)]
+    for key in set(keys):
+        alike = [run for own, its in zip(runs, keys, strict=True) if its == key for run in own]
+        scales[key] = options.get("yscale") or default_scale(alike, key[0])
+    return [_CaseView(groups, key[0], scales[key]) for groups, key in zip(drawn, keys, strict=True)]
+
+
+def data_of(groups: Iterable[Sequence[Run]]) -> frozenset[str]:
+    """Return what identifies the data sets of some groups. Only panels with the same data share their y axis."""
+    return frozenset(
+        str(run.manifest.get(EXAMPLES) or run.manifest.get(DATA_HASH) or run.setting("problem._target_"))
+        for runs in groups
+        for run in runs
+    )

@@ -15,7 +15,7 @@ from fedsim.report.brief import Wordings
 from fedsim.report.formats import _inert, _inert_value, _raw
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, goal_text, p_text, pair_text
+from fedsim.report.overview import SIMULATED_FIFTH, goal_text, p_text, pair_text
 from fedsim.report.paper import Outcome, _capital
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _name, _names
@@ -40,7 +40,7 @@ class Ablation(NamedTuple):
             return (
                 f"{WORDS[self.measure].word} to {goal_text(self.outcome.comparison.target, self.outcome.in_per_cent)}"
             )
-        return self.outcome.metric_name if self.measure == OWN else f"mean {self.outcome.metric_name} {LAST_FIFTH}"
+        return self.outcome.metric_name if self.measure == OWN else f"mean {self.outcome.metric_name} {SIMULATED_FIFTH}"
 
 
 def ablations(outcomes: Sequence[Outcome]) -> list[Ablation]:
@@ -93,7 +93,7 @@ def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
             clauses.append(f"for {_names(level)}, no two values differ significantly")
         if untested:
             clauses.append(f"for {_names(untested)}, too few seeds have a result for a test")
-        subject = f"Effect of {own[0].outcome.case.setting} on the {own[0].title}"
+        subject = f"Effect of {own[0].outcome.case.setting_name} on the {own[0].title}"
         if scenario:
             subject += f" ({scenario})"
         sentences.append(f"{subject}: {'; '.join(clauses)}.")
@@ -107,7 +107,7 @@ def brief_ablation(found: Sequence[Ablation]) -> Wordings:
     if not own:
         return [""]
     affected = [each.method for each in own if any(starmap(each.ranking.beats, permutations(each.ranking.order, 2)))]
-    setting = own[0].outcome.case.setting
+    setting = own[0].outcome.case.setting_name
     if affected:
         where = " in at least one scenario" if len(firsts) > 1 else ""
         short = f"{setting} has a significant effect for {_names(list(dict.fromkeys(affected)))}{where}."
@@ -128,7 +128,7 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
         sections: dict[str, list[Sequence[Cell]]] = {}
         for each in own:
             sections.setdefault(each.outcome.case.scenario, []).extend(_rows(each))
-        setting, titles = own[0].outcome.case.setting, " or ".join(dict.fromkeys(each.title for each in own))
+        setting, titles = own[0].outcome.case.setting_name, " or ".join(dict.fromkeys(each.title for each in own))
         kind = " or ".join(dict.fromkeys(map(_kind, own)))
         family = "one method in one scenario" if any(sections) else "one method"
         caption = (
@@ -138,8 +138,8 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
         )
         if any(each.bound for one in own for each in one.ranking.estimates.values()):
             caption += " Runs that miss the target count with their whole budget, which gives a bound."
-        compared = [f"{each} against best" for each in (_capital(kind), "Wins", "p")]
-        tables.append(PaperTable(name, caption, ["Method", setting, *compared], sections))
+        columns, above = ["Method", setting, _capital(kind), "Wins", "p"], dict.fromkeys((2, 3, 4), "against best")
+        tables.append(PaperTable(name, caption, columns, sections, above=above, keys=2))
     return tables
 
 

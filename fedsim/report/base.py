@@ -114,13 +114,22 @@ class BaseReport(ABC):
         return notice_of(each.comparison.groups for each in self._outcomes)
 
     @property
+    def _shown_claims(self) -> list[ClaimResult]:
+        """The claims, with the user's text for the varied setting in the labels of their cases."""
+        shown = {each.case.label: each.case.shown_label for each in self._outcomes}
+        return [
+            replace(each, comparisons=[one._replace(case=shown.get(one.case, one.case)) for one in each.comparisons])
+            for each in self.claims
+        ]
+
+    @property
     def _head(self) -> Head:
         return Head(self.title or self.name or self._study, self._preface)
 
     @property
     def _preface(self) -> list[Sequence[str]]:
         """The paragraphs before the verdict or the tables."""
-        paragraphs: list[Sequence[str]] = list(claim_paragraphs(self.claims))
+        paragraphs: list[Sequence[str]] = list(claim_paragraphs(self._shown_claims))
         if self._notice:
             paragraphs.insert(0, [self._notice])
         if self.limitations:
@@ -131,7 +140,7 @@ class BaseReport(ABC):
     def _claim_lines(self) -> list[str]:
         if self._notice:
             return [self._notice]
-        return [line for lines in claim_paragraphs(self.claims) for line in lines]
+        return [line for lines in claim_paragraphs(self._shown_claims) for line in lines]
 
     def _with_stated(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options of the study's figure, with the given ones in their place."""
@@ -165,7 +174,7 @@ class BaseReport(ABC):
     def _paper_latex(self) -> str:
         """Return the content of ``TABLE_FILE``."""
         tables = [each._replace(caption=f"{self._notice} {each.caption}") for each in self._paper_tables()]
-        return as_paper_latex([*claim_tables(self.claims), *tables], self.warnings, self._study)
+        return as_paper_latex([*claim_tables(self._shown_claims), *tables], self.warnings, self._study)
 
     @property
     def _all_warnings(self) -> Sequence[str]:
@@ -198,11 +207,11 @@ class BaseReport(ABC):
             columns: the settings whose values are the columns, such as ``partition.alpha``; default: the scenarios and
                 the varied setting of a study, or else the data and the partition.
             value: the number of each run: ``late``, the mean over its last fifth (default); ``final``; or ``best``, at
-                the best validation value.
-            headings: other texts for columns or their setting, such as ``{"iid": "IID"}``.
+                the best validation value; or ``rounds``, ``time``, ``bytes`` or ``joules`` to the first target.
+            headings: other texts for columns, scenarios or the setting, such as ``{"iid": "IID"}``.
 
         Raises:
-            ConfigError: if the runs do not differ in one of ``columns``, or have no metric.
+            ConfigError: if the runs do not differ in one of ``columns``, or lack the ``value``.
         """
         keys = [key.strip() for key in columns.split(",") if key] if isinstance(columns, str) else columns
         texts = {str(name): str(text) for name, text in (headings or {}).items()}

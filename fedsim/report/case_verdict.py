@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 
 from fedsim.report.brief import Wordings
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, goal_text, reached_legend
-from fedsim.report.paper import Outcome, _capital, _cost_name, _seed_counts, tie_text
+from fedsim.report.overview import SIMULATED_FIFTH, goal_text, reached_legend
+from fedsim.report.paper import Outcome, _cost_name, _seed_counts, tie_text
 from fedsim.report.result import Report
 from fedsim.report.verdict import _count, _name, _names
 from fedsim.runs.grouping.ranking import Ranking
@@ -58,7 +58,7 @@ def cases_verdict(reports: Mapping[str, Report]) -> list[Wordings]:
 
 
 def _measure(report: Report) -> str:
-    return f"{WORDS[report.measure].word} to the target" if report.measure in WORDS else report.comparison.target.metric
+    return f"{WORDS[report.measure].word} to the target" if report.measure in WORDS else report._outcome.short_name
 
 
 def cases_legend(outcomes: Sequence[Outcome], cost: str | None) -> list[Wordings]:
@@ -67,7 +67,7 @@ def cases_legend(outcomes: Sequence[Outcome], cost: str | None) -> list[Wordings
     rankings = [each.rankings[cost or each.metric_key] for each in outcomes]
     names = _measure_wordings(outcomes, cost)
     kind = "one seed" if _seed_counts(outcomes) == [1] else _kind_of_mean(rankings, cost)
-    return [[f"{_capital(each)}: {kind}." for each in names], [_signs(rankings)], reached_legend(rankings)]
+    return [[f"{outcomes[0].capital(each)}: {kind}." for each in names], [_signs(rankings)], reached_legend(rankings)]
 
 
 def _measure_wordings(outcomes: Sequence[Outcome], cost: str | None) -> tuple[str, str]:
@@ -77,8 +77,8 @@ def _measure_wordings(outcomes: Sequence[Outcome], cost: str | None) -> tuple[st
         short = f"{_cost_name(cost)} to the target"
         full = f"{_cost_name(cost)} to {goals.pop()}" if len(goals) == 1 else short
     else:
-        short = " or ".join(dict.fromkeys(each.with_unit(each.comparison.target.metric) for each in outcomes))
-        periods = ("on each site's own test rows" if each.metric_key == OWN else LAST_FIFTH for each in outcomes)
+        short = " or ".join(dict.fromkeys(each.with_unit(each.short_name) for each in outcomes))
+        periods = ("on each site's own test rows" if each.metric_key == OWN else SIMULATED_FIFTH for each in outcomes)
         full = f"{short} {' or '.join(dict.fromkeys(periods))}"
     return full, short
 

@@ -14,11 +14,12 @@ from fedsim.report.claims import ClaimResult, PlannedComparison
 from fedsim.report.formats import _inert, _raw
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, goal_text, number_text
+from fedsim.report.overview import SIMULATED_FIFTH, goal_text, number_text
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _QUALIFIERS, _count, _name
 from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.paired import ALPHA, Estimate
+from fedsim.runs.meanings import readable_name
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
@@ -180,8 +181,9 @@ def _goal(each: PlannedComparison) -> str:
 def _measure(each: PlannedComparison) -> str:
     if each.by in CLAIM_COSTS:
         return f"{WORDS[each.by].word if each.by in WORDS else each.by} to {_goal(each)}"
-    metric = each.target.metric if each.target else "metric"
-    return {"late": f"mean {metric} {LAST_FIFTH}", "final": f"final {metric}", OWN: f"{metric} on {OWN_ROWS}"}[each.by]
+    metric = readable_name(each.target.metric, each.target.labels) if each.target else "metric"
+    names = {"late": f"mean {metric} {SIMULATED_FIFTH}", "final": f"final {metric}", OWN: f"{metric} on {OWN_ROWS}"}
+    return names[each.by]
 
 
 def _numbers(each: PlannedComparison) -> tuple[str, str]:

@@ -86,7 +86,8 @@ def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ra
         if ranked == each.judgement.outcome or not set(pair) <= set(ranking.order):
             return each
         if measure != each.by:
-            why = f"it compares the {ranking.name}{'' if measure else ' with other options'}"
+            name = f"late {each.target.name}" if measure == "late" and each.target else ranking.name
+            why = f"it compares the {name}{'' if measure else ' with other options'}"
         elif ranked == "undecided":
             why = "it corrects for all pairs of methods"
         elif each.flaws or each.judgement.effect.bound:
@@ -104,7 +105,7 @@ def target_of(case: Case) -> Target:
     level = case.targets[0] if case.targets else None
     groups = prefer_finished(case.groups)
     target = choose_target(groups, metric=case.metric, level=level, better=case.better, warn=lambda _: None)
-    return replace(target, level=level, in_a_row=case.in_a_row)
+    return replace(target, level=level, in_a_row=case.in_a_row, labels=case.labels)
 
 
 def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -> PlannedComparison:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, cast
@@ -21,7 +21,7 @@ from fedsim.plots.estimates import Point, draw_points, draw_ratios, place_values
 from fedsim.plots.legends import explain, note_size
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
-from fedsim.plots.panels import PAGE, case_curves, case_looks, case_title, label_edges, panel_grid
+from fedsim.plots.panels import PAGE, case_curves, case_looks, case_title, data_of, label_edges, panel_grid
 from fedsim.plots.style import (
     MEGABYTE,
     OwnAxes,
@@ -36,8 +36,8 @@ from fedsim.plots.style import (
     titled,
 )
 from fedsim.plots.text import literal, wrapped
-from fedsim.report.measures import COSTS, WORDS
-from fedsim.report.overview import LAST_FIFTH
+from fedsim.report.measures import COSTS, OWN, WORDS
+from fedsim.report.overview import last_fifth
 from fedsim.report.paper import Outcome, _over_seeds, _period, tie_text
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
@@ -168,9 +168,11 @@ def _ratio_panel(ax: Axes, outcome: Outcome, looks: Looks, inches: float) -> Non
     ranking, name = outcome.rankings[measure], looks.texts[baseline]
     is_points = outcome.in_per_cent and measure not in COSTS
     draw_ratios(ax, ranking, baseline, looks, 100 if is_points else 1)
-    metric, goal = literal(ranking.name.replace("_", " ")), literal(outcome.goal if measure in COSTS else "")
+    metric, goal = literal(ranking.name), literal(outcome.goal if measure in COSTS else "")
     if measure == "late":
-        metric = f"mean {metric.removeprefix('late ')} over the last fifth"
+        metric = literal(f"mean {outcome.short_name} {last_fifth(outcome.comparison)}")
+    elif measure == OWN:
+        metric = literal(f"{outcome.short_name} on own rows")
     if not ranking.relative:
         unit = "points" if is_points else literal(ranking.unit)
         quantity = f"{metric} ({unit})" if unit else metric
@@ -313,19 +315,23 @@ def _metric_figure(
     scenarios = list(dict.fromkeys(each.case.scenario for each in outcomes))
     figure, panels = panel_grid(list(map(literal, scenarios)), width, 2.2, 2.2)
     is_joined = False
-    by_metric: dict[str, list[Axes]] = {}
+    by_metric: dict[Hashable, list[Axes]] = {}
     for panel, scenario in zip(panels, scenarios, strict=True):
         row = [each for each in outcomes if each.case.scenario == scenario]
         is_joined |= draw(panel, row, looks)
-        panel.set_ylabel(literal(wrapped(row[0].metric_name, 1.7)), fontsize=label_size())
+        target = row[0].comparison.target
+        panel.set_ylabel(
+            literal(wrapped(target.labels.get(target.metric, row[0].metric_name), 1.7)), fontsize=label_size()
+        )
         if panel.has_data():
-            by_metric.setdefault(row[0].comparison.target.metric, []).append(panel)
+            data = data_of(runs for each in row for runs in each.comparison.groups.values())
+            by_metric.setdefault((target.metric, data), []).append(panel)
     for of_metric in by_metric.values():
         share_y(of_metric, link=True)
     label_edges(panels)
     bars = "± standard deviation" if _shows_deviation(style) else "and 95 % confidence interval"
     over = _over_seeds(outcomes, f"mean {bars} of")
-    key = f"{_period(outcomes, f'averaged {LAST_FIFTH}')}; {over}"
+    key = f"{_period(outcomes)}; {over}"
     key = literal(key) + remark + _divergences(outcomes)
     lines = point_legend(looks, is_joined)
     explain(panels[0], lines if len(lines) <= MAXIMUM_LEGEND else [], key, True, looks.legend)

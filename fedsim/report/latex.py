@@ -5,32 +5,47 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, groupby, takewhile
 from typing import NamedTuple
 
 from fedsim.core.errors import one_line
 from fedsim.report.tables import NONE, TextTable
-from fedsim.report.terminal import fitted, lines_of
 from fedsim.runs.grouping.ranking import Mark
 
-WIDTH = 118
-"""Number of characters that fit across a page of a paper, 6.75 inches, in the size ``footnotesize``."""
+_TOGETHER = 6
+"""So many columns of results are never split."""
 
-_NARROW_PAGE = 38.0
-"""Width of the text of the class ``article`` with one column, in em of the size ``footnotesize``."""
+_PAGE, _TINY_PAGE = 43.0, 48.0
+"""Width of the text of the class ``article`` with one column, in em of the sizes ``scriptsize`` and ``tiny``."""
 
-_GAP = 1.0
-"""Space between two columns in em."""
+_GAP = 0.6
+"""The least space between two columns in em."""
 
-_LABEL, _HEADING = 11.0, 7.0
+_LABEL, _HEADING = 13.0, 7.0
 """Widths in em above which the label of a row, and another text, get line breaks."""
 
-_LINES, _WIDE_LINES = 32, 52
-"""Number of lines of a table that fit on a narrow page below a long caption, and on the page of ``WIDTH``."""
+_BOLD = 1.15
+"""Bold type is so much wider."""
+
+_LINES = 32
+"""Number of lines of a table that fit on a narrow page below a caption of ten lines."""
+
+_ROW_NAMES = ("baseline", "target", "settings")
+"""The columns of a text table that name a row, besides the first."""
 
 _WAITING_TABLES = 16
 
 _MARKS = {"best": r"\textbf{%s}", "tied": r"\underline{%s}", "": "%s"}
+
+_PARTS = re.compile(r" (?=\()|(?<=,) ")
+"""The places where a result may break: before its interval, and in a list."""
+
+# Each table has its own definitions, so that it can be copied alone. Scaling would need the package graphicx.
+_FIT = r"""% Narrower gaps and smaller fonts, until the table fits the line.
+\def\fedsimfit#1{\sbox0{\fedsimtable}\ifdim\wd0>\linewidth#1\setlength{\tabcolsep}{0.3em}\fi}
+\fedsimfit{}\fedsimfit{\scriptsize}\fedsimfit{\fontsize{6}{7}\selectfont}\fedsimfit{\tiny}
+\par\medskip\fedsimtable"""
 
 # Only when LaTeX has read the whole .aux file is it known whether the document has a label, before or after the table.
 # The file is read again at the end of the document, where \AtBeginDocument is an error. @cref is for cleveref.
@@ -45,7 +60,7 @@ _ALIAS = r"""% \fedsimalias{A}{B} makes A a second name of the label B, unless t
 
 _EMS = {
     **dict.fromkeys("ijl.,:;!'|[] ", 0.32), **dict.fromkeys("frst()-I", 0.42), **dict.fromkeys("0123456789ace", 0.5),
-    **dict.fromkeys("mw%±<>=+#&", 0.85), **dict.fromkeys("MW@", 1.05),
+    **dict.fromkeys("mw%±<>=+#&", 0.85), **dict.fromkeys("MW@", 1.05), "\N{EN DASH}": 0.5,
 }  # fmt: skip
 """Upper bounds for the widths of characters in LaTeX's default font, which is wider than Times."""
 
@@ -83,18 +98,20 @@ class Cell(NamedTuple):
 
 
 class PaperTable(NamedTuple):
-    """A table for a paper. Its first column has the labels of the rows."""
+    """A table for a paper."""
 
     name: str
-    """The end of its ``\\label``."""
+    """The end of its ``\\label``; empty for none."""
     caption: str
     columns: Sequence[str]
     sections: Mapping[str, Sequence[Sequence[Cell]]]
     """The rows below each title, which may be empty."""
     setting: str = ""
-    """A heading above several columns."""
-    spanned: range | None = None
-    """The numbers of these columns; default: all but the first."""
+    """The setting whose values are the columns of results."""
+    above: Mapping[int, str] = {}
+    """The upper heading of columns, by their number; default: the setting. Equal neighbours share one."""
+    keys: int = 1
+    """So many columns at the left name a row."""
 
 
 def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = (), study: str = "") -> str:
@@ -104,24 +121,59 @@ def as_paper_latex(tables: Sequence[PaperTable], warnings: Sequence[str] = (), s
     """
     lines, aliases = list[str](), []
     for table in tables:
-        pages: list[list[list[str]]] = [[]]
-        used = 0
-        for tabular, height in _tabulars(_with_dashes(table)):
-            if pages[-1] and used + height > _LINES:
-                pages, used = [*pages, []], 0
-            pages[-1].append(tabular)
-            used += height + 1
-        for number, page in enumerate(pages):
-            label, end = _label(study, table.name), f"-{number + 1}" if number else ""
-            caption = rf"Table~\ref{{{label}}}, continued." if number else _breakable(table.caption.strip(), _LABEL)
-            lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}}}"]
-            lines += [rf"\label{{{label}{end}}}"]
-            aliases += [rf"\fedsimalias{{tab:{table.name}{end}}}{{{label}{end}}}"] if study else []
-            lines += [r"\footnotesize", r"\setlength{\tabcolsep}{0.5em}"]
-            lines += [line for tabular in page for line in (r"\par\medskip", *tabular)]
-            lines.append(r"\end{table*}")
+        for name, code in _floats(table, study):
+            lines += code
+            if study:
+                aliases.append(rf"\fedsimalias{{tab:{name}}}{{{_label(study, name)}}}")
     # The aliases come last and outside the tables, so that a table can be copied without them.
     return _document([*_preamble(warnings), *lines, *([_ALIAS, *aliases] if aliases else ())])
+
+
+def as_latex(
+    tables: Sequence[TextTable], warnings: Sequence[str] = (), study: str = "", name: str = "report", notice: str = ""
+) -> str:
+    """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments.
+
+    With the name of a ``study``, the tables have the labels ``tab:STUDY:NAME-1`` and so on. Each caption begins with
+    the ``notice``.
+    """
+    converted = []
+    for place, table in enumerate(tables, 1):
+        caption = " ".join([notice, *(f"{text.removesuffix('.')}." for text in (table.heading, *table.notes))])
+        rows = [list(map(Cell, row)) for row in table.rows]
+        keys = 1 + len(list(takewhile(_ROW_NAMES.__contains__, table.columns[1:])))
+        converted.append(PaperTable(f"{name}-{place}" if study else "", caption, table.columns, {"": rows}, keys=keys))
+    return as_paper_latex(converted, warnings, study)
+
+
+def _floats(table: PaperTable, study: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield the name and the code of a ``table*`` for each page."""
+    name, caption = table.name, _breakable(table.caption.strip(), _LABEL)
+    for number, tabulars in enumerate(_pages(_with_setting(_with_dashes(table))), 1):
+        body = "\\\\[\\medskipamount]\n".join(tabulars)
+        if len(tabulars) > 1:  # measured together, the pieces get the same font
+            body = f"\\shortstack{{%\n{body}}}"
+        lines = [r"\begin{table*}", r"\centering", rf"\caption{{{caption}}}"]
+        if name:
+            lines.append(rf"\label{{{_label(study, name)}}}")
+        lines += [r"\footnotesize", r"\setlength{\tabcolsep}{0.5em}", r"\def\fedsimtable{%", body + "%", "}", _FIT]
+        yield name, [*lines, r"\end{table*}"]
+        caption = "Continued."
+        if name:
+            name, caption = f"{table.name}-{number + 1}", rf"Table~\ref{{{_label(study, table.name)}}}, continued."
+
+
+def _with_setting(table: PaperTable) -> PaperTable:
+    """Return a table whose headings name its setting: above the values, before each, or else in the corner."""
+    if not table.setting:
+        return table
+    if not any(table.above.values()):
+        return table._replace(above=dict.fromkeys(range(1, len(table.columns)), table.setting))
+    corner, *values = table.columns
+    named = [f"{table.setting} = {each}" if each and table.above[at] else each for at, each in enumerate(values, 1)]
+    if max(map(_ems, named)) <= _HEADING:
+        return table._replace(columns=[corner, *named])
+    return table._replace(columns=[f"{corner} / {table.setting}", *values])
 
 
 def _with_dashes(table: PaperTable) -> PaperTable:
@@ -141,38 +193,88 @@ def _label(study: str, name: str) -> str:
     return f"tab:{safe}:{name}" if study else f"tab:{name}"
 
 
-def _tabulars(table: PaperTable) -> Iterator[tuple[list[str], int]]:
-    """Yield the pieces of a table, each as lines of code and its height in lines."""
-    widths = _column_widths(table)
-    for piece in _pieces(widths):
-        yield from _tabulars_of_piece(table, piece, [widths[index] for index in piece])
+def _pages(table: PaperTable) -> list[list[str]]:
+    """Return the code of the tabulars on each page."""
+    wide, narrow = zip(*(_column_widths(table, index) for index in range(len(table.columns))), strict=True)
+    most = max(_LINES // 3, min(_LINES, _LINES + 10 - len(table.caption) // 60))
+    pages: list[list[str]] = [[]]
+    used = 0
+    for piece in _pieces(table, narrow):
+        widths = [wide[index] for index in piece]
+        if _total(widths) > _PAGE:
+            widths[table.keys :] = [narrow[index] for index in piece[table.keys :]]
+        if _total(widths) > _TINY_PAGE:
+            widths = [narrow[index] for index in piece]
+        while _total(widths) > _TINY_PAGE:
+            widths = [min(each, max(widths) - 0.1) for each in widths]
+        for tabular, height in _tabulars(table, piece, widths, most):
+            if pages[-1] and used + height > most:
+                pages, used = [*pages, []], 0
+            pages[-1].append("\n".join(tabular))
+            used += height + 1
+    return pages
 
 
-def _column_widths(table: PaperTable) -> list[float]:
-    """Return the width of each column in em."""
-    rows = [row for rows in table.sections.values() for row in rows]
-    widths = []
-    for index, name in enumerate(table.columns):
-        cells = max(_ems(row[index].text) * (1.15 if row[index].mark == "best" else 1) for row in rows)
-        words = max((each for each in map(_ems, name.split()) if each <= _LABEL), default=0.0)  # longer ones break
-        widths.append(min(_LABEL, max(cells, words, min(_ems(name), _HEADING if index else _LABEL))))
-    return widths
+def _total(widths: Sequence[float]) -> float:
+    return sum(widths) + _GAP * (len(widths) - 1)
 
 
-def _pieces(widths: Sequence[float]) -> list[list[int]]:
-    """Return the numbers of the columns in each piece. Every piece repeats the first column."""
-    for count in range(1, len(widths)):  # as few pieces as fit, with about equally many columns
-        size = math.ceil((len(widths) - 1) / count)
-        pieces = [[0, *range(start, min(start + size, len(widths)))] for start in range(1, len(widths), size)]
-        if all(sum(widths[index] + _GAP for index in piece) <= _NARROW_PAGE for piece in pieces):
-            break
-    return pieces
+def _column_widths(table: PaperTable, index: int) -> tuple[float, float]:
+    """Return the width of a column in em, with few line breaks and with all that read well."""
+    cells = [row[index] for rows in table.sections.values() for row in rows]
+    name, above = table.columns[index], table.above.get(index, "")
+    least = max(_longest_word(name), _longest_word(above) / max(1, list(table.above.values()).count(above)), 2.0)
+    wide = min(_LABEL, max(least, min(_ems(name), _HEADING if index else _LABEL), *map(_cell_ems, cells)))
+    if index < table.keys:
+        parts = [_HEADING, *(_longest_word(cell.text) for cell in cells)]
+    else:
+        parts = [_cell_ems(part) for cell in cells for part in _parts(cell)]
+    return wide, min(wide, max([least, *parts]))
 
 
-def _tabulars_of_piece(
-    table: PaperTable, piece: Sequence[int], widths: Sequence[float]
+def _longest_word(text: str) -> float:
+    return min(_LABEL, max(map(_ems, text.split()), default=0.0))
+
+
+def _cell_ems(cell: Cell) -> float:
+    return _ems(cell.text) * (_BOLD if cell.mark == "best" else 1)
+
+
+def _parts(cell: Cell) -> list[Cell]:
+    """Return the lines of a result in a narrow column. The first has its mark."""
+    first, *others = _PARTS.split(cell.text)
+    return [Cell(first, cell.mark), *map(Cell, others)]
+
+
+def _pieces(table: PaperTable, widths: Sequence[float]) -> list[list[int]]:
+    """Return the numbers of the columns in each piece. Those below one heading only part if they do not fit alone."""
+    keys = list(range(table.keys))
+
+    def fits(results: Sequence[int]) -> bool:
+        return _total([widths[index] for index in (*keys, *results)]) <= _TINY_PAGE
+
+    blocks = []
+    for _, below in groupby(range(table.keys, len(widths)), lambda index: table.above.get(index) or index):
+        blocks += _joined([[index] for index in below], fits)
+    return [keys + results for results in _joined(blocks, fits)]
+
+
+def _joined(blocks: list[list[int]], fits: Callable[[Sequence[int]], bool]) -> list[list[int]]:
+    """Join blocks of columns to as few pieces as fit, with about equally many blocks."""
+    if len(whole := list(chain(*blocks))) <= _TOGETHER:
+        return [whole]
+    for count in range(1, len(blocks)):
+        size = math.ceil(len(blocks) / count)
+        pieces = [list(chain(*blocks[start : start + size])) for start in range(0, len(blocks), size)]
+        if all(map(fits, pieces)):
+            return pieces
+    return blocks
+
+
+def _tabulars(
+    table: PaperTable, piece: Sequence[int], widths: Sequence[float], most: int
 ) -> Iterator[tuple[list[str], int]]:
-    """Yield the columns of a piece with as many rows as fit on a page, and then with the next rows."""
+    """Yield the code and the height of a piece with the rows that fit into ``most`` lines, then with the next rows."""
     head, head_height = _head(table, piece, widths)
     end = [r"\bottomrule", r"\end{tabular}"]
     body: list[str] = []
@@ -180,11 +282,11 @@ def _tabulars_of_piece(
     for title, rows in table.sections.items():
         heading, title_height = _section_heading(title, widths)
         for number, row in enumerate(rows):
-            code, height = _paper_row([row[index] for index in piece], widths, "t")
+            code, height = _row([row[index] for index in piece], widths, "t")
             needed = height
             if number == 0:
                 needed += title_height
-            if body and used + needed > _LINES:
+            if body and used + needed > most:
                 yield [*head, *body, *end], used
                 body, used = [], head_height + 1
             if not number or not body:
@@ -195,9 +297,9 @@ def _tabulars_of_piece(
 
 def _head(table: PaperTable, piece: Sequence[int], widths: Sequence[float]) -> tuple[list[str], int]:
     """Return the code of a piece up to the names of its columns, and its height in lines."""
-    names, height = _paper_row([Cell(table.columns[index]) for index in piece], widths, "b")
+    names, height = _row([Cell(table.columns[index]) for index in piece], widths, "b")
     spanner, spanner_height = _spanner(table, piece, widths)
-    start = [rf"\begin{{tabular}}{{l{'r' * (len(piece) - 1)}}}", r"\toprule"]
+    start = [rf"\begin{{tabular}}{{@{{}}l{'r' * (len(piece) - 1)}@{{}}}}", r"\toprule"]
     return [*start, *spanner, names], height + spanner_height
 
 
@@ -205,37 +307,61 @@ def _section_heading(title: str, widths: Sequence[float]) -> tuple[list[str], in
     """Return the code of a rule and of a title across all columns, and the title's height in lines."""
     if not title:
         return [r"\midrule"], 0
-    whole = max(sum(widths) + _GAP * (len(widths) - 1), 2 * _LABEL)
+    whole = max(_total(widths), 2 * _LABEL)
     name, height = _box(title, whole, r"\raggedright", "t")
-    return [r"\midrule", rf"\multicolumn{{{len(widths)}}}{{l}}{{\itshape {name}}} \\"], height
+    return [r"\midrule", rf"\multicolumn{{{len(widths)}}}{{@{{}}l@{{}}}}{{\itshape {name}}} \\"], height
 
 
 def _spanner(table: PaperTable, piece: Sequence[int], widths: Sequence[float]) -> tuple[list[str], int]:
-    """Return the code of the heading above several columns of a piece, and its height in lines."""
-    places = [place for place, index in enumerate(piece) if index in (table.spanned or piece[1:])]
-    if not table.setting or not places:
-        return [], 0
-    name, height = _box(table.setting, max(_LABEL, sum(widths[place] for place in places)), r"\centering", "b")
-    row = " & " * places[0] + rf"\multicolumn{{{len(places)}}}{{c}}{{{name}}} \\"
-    return [row, rf"\cmidrule(lr){{{places[0] + 1}-{places[-1] + 1}}}"], height
-
-
-def _paper_row(cells: Sequence[Cell], widths: Sequence[float], alignment: str) -> tuple[str, int]:
-    """Return the code of a row, and its height in lines."""
-    codes, heights = [], []
-    for index, (cell, width) in enumerate(zip(cells, widths, strict=True)):
-        code, height = _box(cell.text, width, r"\raggedleft" if index else r"\raggedright", alignment)
-        codes.append(_MARKS[cell.mark] % ("--" if cell.text == NONE and index else code))
+    """Return the code of the upper headings of a piece, and their height in lines."""
+    cells, rules, heights = [], [], []
+    for text, below in groupby(range(len(piece)), lambda place: table.above.get(piece[place], "")):
+        places = list(below)
+        if not text:
+            cells += [""] * len(places)
+            continue
+        spare = max(0.0, _PAGE - _total(widths)) * len(places) / len(piece)
+        own = _total([widths[place] for place in places])
+        name, height = _box(text, max(own, min(_LABEL, own + spare)), r"\centering", "b")
+        column, trim = ("c@{}", "l") if places[-1] == len(piece) - 1 else ("c", "lr")
+        cells.append(rf"\multicolumn{{{len(places)}}}{{{column}}}{{{name}}}")
+        rules.append(rf"\cmidrule({trim}){{{places[0] + 1}-{places[-1] + 1}}}")
         heights.append(height)
+    if not rules:
+        return [], 0
+    return [" & ".join(cells).removesuffix(" & ") + r" \\", "".join(rules)], max(heights)
+
+
+def _row(cells: Sequence[Cell], widths: Sequence[float], alignment: str) -> tuple[str, int]:
+    """Return the code of a row, and its height in lines."""
+    first = _box(cells[0].text, widths[0], r"\raggedright", alignment)
+    others = (_cell(cell, width, alignment) for cell, width in zip(cells[1:], widths[1:], strict=True))
+    codes, heights = zip(first, *others, strict=True)
     return " & ".join(codes) + r" \\", max(heights)
+
+
+def _cell(cell: Cell, width: float, alignment: str) -> tuple[str, int]:
+    """Return the code of a cell that is at most ``width`` em wide, and a bound for its number of lines."""
+    if cell.text == NONE:
+        return "--", 1
+    if _cell_ems(cell) <= width:
+        return _MARKS[cell.mark] % latex_text(cell.text), 1
+    if max(map(_cell_ems, parts := _parts(cell))) <= width:
+        lines = r"\\".join(_MARKS[mark] % latex_text(text) for text, mark in parts)
+        return _parbox(lines, width, r"\raggedleft", alignment), len(parts)
+    code, height = _box(cell.text, width / (_BOLD if cell.mark == "best" else 1), r"\raggedleft", alignment)
+    return _MARKS[cell.mark] % code, height
 
 
 def _box(text: str, width: float, ragged: str, alignment: str) -> tuple[str, int]:
     """Return the code of a text that is at most ``width`` em wide, and a bound for its number of lines."""
     if _ems(text) <= width:
         return latex_text(text), 1
-    code = rf"\parbox[{alignment}]{{{width:.1f}em}}{{{ragged}\strut {_breakable(text, width)}\strut}}"
-    return code, math.ceil(1.3 * _ems(text) / width)
+    return _parbox(_breakable(text, width), width, ragged, alignment), math.ceil(1.3 * _ems(text) / width)
+
+
+def _parbox(code: str, width: float, ragged: str, alignment: str) -> str:
+    return rf"\parbox[{alignment}]{{{width:.2f}em}}{{{ragged}\strut {code}\strut}}"
 
 
 def _breakable(text: str, width: float) -> str:
@@ -253,7 +379,7 @@ def _ems(text: str) -> float:
         _EMS.get(each) or (0.8 if each.isupper() else 0.57)
         if each.isascii() or each in _EMS
         else 0.7 * len(code) if (code := _character(each)).startswith("(U+") else 0.9
-        for each in one_line(text)
+        for each in _with_minus(text)
     )  # fmt: skip
 
 
@@ -274,71 +400,18 @@ def _preamble(warnings: Sequence[str]) -> list[str]:
     return [r"% Needs \usepackage{booktabs}.", *comments]
 
 
-def as_latex(
-    tables: Sequence[TextTable], warnings: Sequence[str] = (), study: str = "", name: str = "report", notice: str = ""
-) -> str:
-    """Return a ``table*`` for each table, with its heading and notes as the caption. Warnings are comments.
-
-    With the name of a ``study``, the tables have the labels ``tab:STUDY:NAME-1`` and so on. Each caption begins with
-    the ``notice``.
-    """
-    lines = _preamble(warnings)
-    for place, table in enumerate(tables, 1):
-        label = [rf"\label{{{_label(study, f'{name}-{place}')}}}"] if study else []
-        caption = ". ".join(_caption_text(text.removesuffix(".")) for text in (table.heading, *table.notes))
-        if notice:
-            caption = f"{_caption_text(notice)} {caption}"
-        style = [r"\footnotesize", r"\setlength{\tabcolsep}{4pt}"]
-        lines += [r"\begin{table*}", r"\centering", rf"\caption{{{caption}.}}", *label, *style]
-        further = [r"\end{table*}", r"\begin{table*}", r"\centering", r"\caption{Continued.}", *style]
-        used = len(caption) // 80
-        for number, (piece, widths) in enumerate(fitted(table, WIDTH, gap=2)):
-            head, head_height = _row(piece.columns, widths, "b")
-            start = [rf"\begin{{tabular}}{{l{'r' * (len(widths) - 1)}}}", r"\toprule", head, r"\midrule"]
-            end = [r"\bottomrule", r"\end{tabular}"]
-            if number:
-                lines += [r"\par\medskip"] if used < _WIDE_LINES - 8 else further
-                used = used if used < _WIDE_LINES - 8 else 0
-            lines, used = [*lines, *start], used + head_height + 2
-            for index, (code, height) in enumerate(_row(row, widths, "t") for row in piece.rows):
-                if index and used + height > _WIDE_LINES:
-                    lines, used = [*lines, *end, *further, *start], head_height + 2
-                lines, used = [*lines, code], used + height
-            lines += end
-        lines.append(r"\end{table*}")
-    return _document(lines)
-
-
-def _caption_text(text: str) -> str:
-    return latex_text(text) if max(map(_ems, text.split()), default=0) < _NARROW_PAGE else _breakable(text, _LABEL)
-
-
-def _row(texts: Sequence[str], widths: Sequence[int], alignment: str) -> tuple[str, int]:
-    """Return a row and its number of lines. Texts that are wider than their column are aligned at the top or bottom."""
-    cells, heights = [], []
-    for index, (text, width) in enumerate(zip(texts, widths, strict=True)):
-        lines = lines_of(text, width)
-        stack, height = r"\\".join(map(latex_text, lines)), len(lines)
-        column = f"@{{}}{'r' if index else 'l'}@{{}}"
-        if max(map(_ems, lines)) > width / 2 + 3:  # one long word, or wide letters
-            stack, height = _box(
-                text, max(_HEADING, 0.43 * width), r"\raggedleft" if index else r"\raggedright", alignment
-            )
-        elif height > 1:
-            stack = rf"\begin{{tabular}}[{alignment}]{{{column}}}{stack}\end{{tabular}}"
-        cells.append(stack)
-        heights.append(height)
-    return " & ".join(cells) + r" \\", max(heights)
-
-
 def latex_text(text: str) -> str:
     """Return code in ASCII that prints a text. A character without a command is printed as its number, like U+4E2D."""
-    text = re.sub(r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", one_line(text)))
+    text = _with_minus(text)
     # Two hyphens or apostrophes would become one dash or quotation mark.
     return "".join(
         _character(each) + ("{}" if each in "-'" and text[index + 1 : index + 2] == each else "")
         for index, each in enumerate(text)
     )
+
+
+def _with_minus(text: str) -> str:
+    return re.sub(r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", one_line(text)))
 
 
 def _character(character: str) -> str:

@@ -23,7 +23,7 @@ from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.tables import TextTable
 from fedsim.report.targets import Target, check_level, choose_target
 from fedsim.runs.grouping.cases import Case
-from fedsim.runs.grouping.group_list import ListedRun, notice_of
+from fedsim.runs.grouping.group_list import ListedRun, labels_of, notice_of
 from fedsim.runs.grouping.groups import (
     Groups,
     Labels,
@@ -146,7 +146,7 @@ def _report_of_groups(
     complete = prefer_finished(groups)
     levels = _levels(target)
     first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
-    first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1))
+    first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1), labels=labels_of(groups.values()))
     for line in _streak_warnings(groups, first, in_a_row):
         note(line)
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]

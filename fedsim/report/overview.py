@@ -15,12 +15,14 @@ from fedsim.report.terminal import UNDECIDED_PLACE, VERSUS, column_key
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.runs.meanings import metric_title
+from fedsim.runs.meanings import metric_title, readable_name
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
 
 LAST_FIFTH = "over the last fifth of the run"
+
+SIMULATED_FIFTH = "over the last fifth of simulated time"
 
 NOT_SIGNIFICANT = "Not significant: with these seeds, the gap to the best may be chance"
 
@@ -74,7 +76,9 @@ def _cost_columns(
 
 
 def _metric_column(ranking: Ranking, target: Target, labels: Sequence[str], percent: bool) -> dict[str, list[str]]:
-    name = f"{ranking.name} [%]" if percent else ranking.name
+    name = ranking.name.removesuffix(target.metric) + target.name
+    if percent:
+        name += " [%]"
     return {name: [_metric_text(ranking, label, target, percent) for label in labels]}
 
 
@@ -139,12 +143,18 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
             parts.append(MISSES)
     if target.metric != "round":
         runs = [run for runs in comparison.groups.values() for run in runs]
-        parts.append(f"Late: mean {metric_title(target.metric, runs)} {LAST_FIFTH}")
+        title = metric_title(target.metric, runs, readable_name(target.metric, target.labels))
+        parts.append(f"Late: mean {title} {last_fifth(comparison)}")
     if set(ranking.first) - {*ranking.best, *ranking.untested}:
         parts.append(NOT_SIGNIFICANT)
     if has_tests:
         parts.append("The p-values are Holm-corrected for all pairs; the intervals are not")
     return ". ".join(parts) + "."
+
+
+def last_fifth(comparison: Comparison) -> str:
+    """Return the period of the late metric for a caption. The time of a deployment is not simulated."""
+    return SIMULATED_FIFTH if comparison.time_unit == "virtual s" else "over the last fifth of each run's time"
 
 
 def overview_legend(ranking: Ranking, table: TextTable) -> list[Wordings]:
@@ -184,8 +194,7 @@ def level_text(target: Target, percent: bool) -> str:
 
 def goal_text(target: Target, percent: bool) -> str:
     """Return a target in words, such as ``75 % validation accuracy`` or ``validation loss <= 0.5``."""
-    name, level = target.selection_column, level_text(target, percent)
-    name = f"validation {name.removeprefix('val_')}" if name.startswith("val_") else name
+    name, level = readable_name(target.selection_column, target.labels), level_text(target, percent)
     sign = ">=" if target.larger_is_better else "<="
     goal = f"{level} {name}" if percent and target.larger_is_better else f"{name} {sign} {level}"
     if target.in_a_row > 1:

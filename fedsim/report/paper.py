@@ -11,14 +11,14 @@ from fedsim.plots.panels import all_methods
 from fedsim.report.comparison import Comparison
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import LAST_FIFTH, MISSES, NARROW_LABEL, cost_text, is_share, number_text, pair_text
+from fedsim.report.overview import MISSES, NARROW_LABEL, cost_text, is_share, last_fifth, number_text, pair_text
 from fedsim.report.tables import NONE, TextTable, _decimals, rounded
 from fedsim.runs.grouping.cases import Case, label_in
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import without_references
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.guarantee import Guarantee
-from fedsim.runs.meanings import metric_title
+from fedsim.runs.meanings import metric_title, readable_name
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
@@ -44,11 +44,15 @@ class Outcome(NamedTuple):
         return next((label for label in labels if label in known), None)
 
     @property
+    def headings(self) -> tuple[str, str]:
+        """The upper and the lower heading of its column."""
+        return (self.case.scenario, self.case.value) if self.case.setting else ("", self.case.scenario)
+
+    @property
     def goal(self) -> str:
         """The target in words, such as ``validation accuracy 0.75``."""
         target = self.comparison.target
-        words = ("validation" if word == "val" else word for word in target.selection_column.split("_"))
-        return f"{' '.join(words)} {target.level or 0:g}"
+        return f"{readable_name(target.selection_column, target.labels)} {target.level or 0:g}"
 
     @property
     def metric_key(self) -> str:
@@ -56,13 +60,17 @@ class Outcome(NamedTuple):
         return OWN if OWN in self.rankings else "late"
 
     @property
+    def short_name(self) -> str:
+        """The metric in words, such as ``peers' accuracy``."""
+        return readable_name(self.comparison.target.metric, self.comparison.target.labels)
+
+    @property
     def metric_name(self) -> str:
         """The metric with its examples, such as ``accuracy on the test set``."""
-        metric = self.comparison.target.metric
         if OWN in self.rankings:
-            return f"{metric.replace('_', ' ')} on {OWN_ROWS}"
+            return f"{self.short_name} on {OWN_ROWS}"
         runs = [run for runs in self.comparison.groups.values() for run in runs]
-        return metric_title(metric, runs, metric.replace("_", " "))
+        return metric_title(self.comparison.target.metric, runs, self.short_name)
 
     @property
     def in_per_cent(self) -> bool:
@@ -75,25 +83,33 @@ class Outcome(NamedTuple):
             return f"{name} {per_cent}"
         return name
 
+    def capital(self, text: str) -> str:
+        """Return a text with a capital letter, unless it begins with the metric's label, such as ``mIoU``."""
+        label = self.comparison.target.labels.get(self.comparison.target.metric)
+        return text if label and text.startswith(label) else _capital(text)
+
     def shows(self, label: str) -> bool:
         """Return whether a method has a metric to show. After a divergence, only a share stays readable."""
         has_metric = label in self.rankings[self.metric_key].samples
         return has_metric and (self.in_per_cent or label not in self.comparison.diverged)
 
 
-def paper_tables(outcomes: Sequence[Outcome]) -> list[PaperTable]:
-    """Return one table for a single comparison. Cases get a table for the metric, and one for the cost to a target."""
+def paper_tables(outcomes: Sequence[Outcome], stacked: bool = False) -> list[PaperTable]:
+    """Return one table for a single comparison. Cases get a table for the metric, and one for the cost to a target.
+
+    Scenarios stand above the values of a varied setting. For formats with one row of headings, they are ``stacked``.
+    """
     if not outcomes[0].case.label:
         return [_single(outcomes[0])] if outcomes[0].measure else []
     tables = []
     if measured := [each for each in outcomes if "late" in each.rankings]:
         caption = f"{_metric_sentence(measured)} {_marks_sentence(measured, 'late')}"
-        tables.append(_by_cases(outcomes, "late", caption, _metric_cell))
+        tables.append(_by_cases(outcomes, "late", caption, _metric_cell, stacked))
     for cost in COSTS:
         if any(each.measure == cost for each in outcomes):
             measured = [each for each in outcomes if cost in each.rankings]
             caption = f"{_cost_sentence(measured, cost)} {_marks_sentence(measured, cost)}"
-            tables.append(_by_cases(outcomes, cost, caption, _cost_cell))
+            tables.append(_by_cases(outcomes, cost, caption, _cost_cell, stacked))
     return tables
 
 
@@ -104,7 +120,7 @@ def as_text_table(table: PaperTable) -> TextTable:
         for section, rows in table.sections.items()
         for first, *others in rows
     ]
-    first, *others = table.columns
+    first, *others = (f"{name} {table.above.get(at, '')}".rstrip() for at, name in enumerate(table.columns))
     heading = table.caption.replace(_BOLD, "A star marks the best").replace(_UNDERLINED, "Dagger (†):")
     heading = heading.strip()
     if table.setting:
@@ -117,7 +133,7 @@ def _single(outcome: Outcome) -> PaperTable:
     ranking = outcome.rankings[measure]
     labels = [*ranking.order, *(label for label in groups if label not in ranking.order)]
     columns, sentences = {"Method": [Cell(shown_label(label, groups[label])) for label in labels]}, []
-    versus, compared = "", None
+    above = {}
     if measure in COSTS:
         columns[_cost_name(measure)] = [_cost_cell(outcome, measure, label) for label in labels]
         sentences.append(_cost_sentence([outcome], measure))
@@ -126,7 +142,7 @@ def _single(outcome: Outcome) -> PaperTable:
             rival = shown_label(baseline, groups[baseline])
             # One heading for both columns: with the name in each, the table would not fit the page.
             versus = f"vs. {rival}" if len(rival) <= NARROW_LABEL else "vs. baseline"
-            compared = range(len(columns), len(columns) + 2)
+            above = dict.fromkeys((len(columns), len(columns) + 1), versus)
             columns[name] = [_gain_cell(ranking, label, baseline) for label in labels]
             columns["Wins"] = [_wins_cell(ranking, label, baseline) for label in labels]
             sentences.append(
@@ -134,7 +150,7 @@ def _single(outcome: Outcome) -> PaperTable:
                 "confidence interval. Wins: the number of seeds with which the method is ahead."
             )
     if "late" in outcome.rankings:
-        name = outcome.with_unit(_capital(outcome.comparison.target.metric.replace("_", " ")))
+        name = outcome.with_unit(outcome.capital(outcome.short_name))
         columns[name] = [_metric_cell(outcome, "late", label) for label in labels]
         sentences.append(_metric_sentence([outcome]))
     if guarantees := outcome.comparison.guarantees:
@@ -142,17 +158,20 @@ def _single(outcome: Outcome) -> PaperTable:
         sentences += _privacy_sentences(guarantees.values())
     caption = " ".join([*sentences, _marks_sentence([outcome], measure)])
     rows = list(zip(*columns.values(), strict=True))
-    return PaperTable("methods", caption, list(columns), {"": rows}, versus, compared)
+    return PaperTable("methods", caption, list(columns), {"": rows}, above=above)
 
 
 def _by_cases(
-    outcomes: Sequence[Outcome], measure: str, caption: str, cell: Callable[[Outcome, str, str], Cell]
+    outcomes: Sequence[Outcome], measure: str, caption: str, cell: Callable[[Outcome, str, str], Cell], stacked: bool
 ) -> PaperTable:
-    """Return a column for each scenario; or a column for each value, and a section for each scenario."""
-    setting, methods = outcomes[0].case.setting, all_methods([each.case for each in outcomes])
+    """Return a column for each case; ``stacked``, a column for each value and a section for each scenario."""
+    methods = all_methods([each.case for each in outcomes])
     if measure in COSTS:
         methods = without_references(methods)
-    at = {(each.case.scenario, each.case.value) if setting else ("", each.case.scenario): each for each in outcomes}
+    at = {}
+    for each in outcomes:
+        upper, lower = each.headings
+        at[(upper, ("", lower)) if stacked else ("", (upper, lower))] = each
     measured = {place: each for place, each in at.items() if measure in each.rankings}
     columns = list(dict.fromkeys(column for _, column in at))
     sections: dict[str, list[Sequence[Cell]]] = {}
@@ -163,7 +182,9 @@ def _by_cases(
             cells = (cell(each, measure, label) if each else Cell(NONE) for each in row)
             rows.append([Cell(shown_label(label, runs)), *cells])
     name = WORDS[measure].word if measure in COSTS else "metric"
-    return PaperTable(name, caption, ["Method", *columns], sections, setting)
+    above, values = zip(*columns, strict=True)
+    setting = outcomes[0].case.setting_name
+    return PaperTable(name, caption, ["Method", *values], sections, setting, dict(enumerate(above, 1)))
 
 
 def _goal_rows(outcomes: Sequence[Outcome], measure: str, row: Sequence[Outcome | None]) -> list[Sequence[Cell]]:
@@ -257,11 +278,12 @@ def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
         for each in outcomes
     }
     over = _over_seeds(outcomes, " or ".join(sorted(kinds)))
-    return f"{_capital(names)}, {_period(outcomes, f'averaged {LAST_FIFTH}')}; {over}."
+    return f"{outcomes[0].capital(names)}, {_period(outcomes)}; {over}."
 
 
-def _period(outcomes: Sequence[Outcome], late: str) -> str:
-    """Return when the metric is measured, given the words for the late metric."""
+def _period(outcomes: Sequence[Outcome]) -> str:
+    """Return when the metric is measured."""
+    late = f"averaged {last_fifth(outcomes[0].comparison)}"
     own, keys = "at the end of each run, mean over sites", {each.metric_key for each in outcomes}
     return late if OWN not in keys else own if len(keys) == 1 else f"{late} (on own rows: {own})"
 
@@ -274,7 +296,7 @@ def _cost_name(cost: str) -> str:
     return name
 
 
-def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
+def _cost_title(outcomes: Sequence[Outcome], cost: str) -> str:
     goals, target = {each.goal for each in outcomes}, outcomes[0].comparison.target
     metrics = " or ".join(sorted({each.rpartition(" ")[0] for each in goals}))
     goal = goals.pop() if len(goals) == 1 else f"the target {metrics}"
@@ -282,9 +304,14 @@ def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
         goal += f" in {target.in_a_row} evaluations in a row"
     if target.is_automatic:
         goal += ", a level chosen from the results"
+    is_simulated = outcomes[0].rankings[cost].unit == "virtual s"
+    name = f"Simulated {_cost_name(cost).lower()}" if is_simulated else _cost_name(cost)
+    return f"{name} to reach {goal}"
+
+
+def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
     rankings = [each.rankings[cost] for each in outcomes]
-    name = f"Simulated {_cost_name(cost).lower()}" if rankings[0].unit == "virtual s" else _cost_name(cost)
-    text = f"{name} to reach {goal}; {_over_seeds(outcomes, _kind(rankings[0]))}."
+    text = f"{_cost_title(outcomes, cost)}; {_over_seeds(outcomes, _kind(rankings[0]))}."
     if any(each.reached(label) < len(sample) for each in rankings for label, sample in each.samples.items()):
         text += f" {MISSES}."
     return text

@@ -18,12 +18,21 @@ from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, short_name
 __all__: list[str] = []
 
 
+class Heading(NamedTuple):
+    """The heading of a column in two levels. The lower one is a value of the ``setting``, if there is one."""
+
+    upper: str
+    lower: str
+    setting: str = ""
+
+
 class Pivot(NamedTuple):
     """The label of the group in each column and row, the columns' setting, and settings that vary but are not shown."""
 
     labels: Mapping[str, Mapping[str, str]]
     setting: str
     hidden: Sequence[str]
+    headings: Mapping[str, Heading]
 
 
 def pivot(groups: Groups, columns: Sequence[str] | None) -> Pivot:
@@ -35,7 +44,7 @@ def pivot(groups: Groups, columns: Sequence[str] | None) -> Pivot:
     own = distinctions(groups)
     differing = list(dict.fromkeys(key for each in own.values() for key in each))
     keys = _column_keys(differing, columns)
-    titles, setting = _titles(groups, keys)
+    titles, setting, headings = _titles(groups, keys)
     methods = {label: _without(label, own[label], runs[0]) for label, runs in groups.items()}
     # A learning rate that was tuned for each column must not split a row, unless one column has several.
     seen = defaultdict(set)
@@ -52,7 +61,7 @@ def pivot(groups: Groups, columns: Sequence[str] | None) -> Pivot:
         hidden |= {
             key: None for key, text in rest.items() if (method, key) not in needed and _piece(key, text) in label
         }
-    return Pivot(labels, setting, list(hidden))
+    return Pivot(labels, setting, list(hidden), headings)
 
 
 def _column_keys(differing: Sequence[str], columns: Sequence[str] | None) -> list[str]:
@@ -69,8 +78,8 @@ def _column_keys(differing: Sequence[str], columns: Sequence[str] | None) -> lis
     return list(dict.fromkeys(keys))
 
 
-def _titles(groups: Groups, keys: Sequence[str]) -> tuple[dict[str, str], str]:
-    """Return the title of each group's column, and the key if the titles are the values of a single setting."""
+def _titles(groups: Groups, keys: Sequence[str]) -> tuple[dict[str, str], str, dict[str, Heading]]:
+    """Return the title of each group's column, the key if these are the values of one setting, and their headings."""
     settings = dict(zip(groups, _settings_of_groups(groups), strict=True))
     values: dict[str, tuple[str, ...]] = dict.fromkeys(groups, ())
     prefixes = {}
@@ -82,12 +91,23 @@ def _titles(groups: Groups, keys: Sequence[str]) -> tuple[dict[str, str], str]:
         }
         if len(set(longer.values())) > len(set(values.values())):  # the hash of data that have a name adds nothing
             values, prefixes[key] = longer, "" if is_part else f"{key}="
-    if len(prefixes) == 1:
-        return {label: texts[0] for label, texts in values.items()}, next(iter(prefixes))
-    return {
-        label: ", ".join(prefix + text for prefix, text in zip(prefixes.values(), texts, strict=True) if text != UNSET)
-        for label, texts in values.items()
-    }, ""
+    last, titles, headings = next(reversed(prefixes), ""), {}, {}
+    for label, texts in values.items():
+        if len(texts) < 2:
+            title = "".join(texts)
+            heading = Heading("", title, last)
+        else:
+            title, heading = _two_levels(prefixes, texts)
+        titles[label], headings[title] = title, heading
+    return titles, last if len(prefixes) == 1 else "", headings
+
+
+def _two_levels(prefixes: Mapping[str, str], texts: Sequence[str]) -> tuple[str, Heading]:
+    """Return the title and the heading of a column, given the texts of several settings. The last one stands below."""
+    named = ["" if text == UNSET else prefix + text for prefix, text in zip(prefixes.values(), texts, strict=True)]
+    prefix = list(prefixes.values())[-1]
+    heading = Heading(", ".join(filter(None, named[:-1])), named[-1].removeprefix(prefix), prefix.removesuffix("="))
+    return ", ".join(filter(None, named)), heading
 
 
 def _piece(key: str, text: str) -> str:

@@ -37,6 +37,7 @@ from fedsim.report.terminal import column_key
 from fedsim.report.verdict import mishaps, reservations, verdict
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.meanings import readable_name
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -154,7 +155,11 @@ class Report(BaseReport):
     @cached_property
     def tables(self) -> list[TextTable]:
         """The tables as texts."""
-        first, *others = text_tables(self.comparison)
+        return self._tables_with(self.comparison.target.labels)
+
+    def _tables_with(self, labels: Mapping[str, str]) -> list[TextTable]:
+        targets = [replace(each, labels=labels) for each in self.comparison.targets]
+        first, *others = text_tables(replace(self.comparison, targets=targets))
         first = replace(first, notes=[*first.notes, *self._alone_notes.values()]) if self._alone_notes else first
         return [first, *(self.sites.tables if self.sites else ()), *others, *self.extra_tables]
 
@@ -225,7 +230,11 @@ class Report(BaseReport):
             return as_csv(self.comparison, warnings=self._all_warnings)
         if format == "latex":
             names = {label: shown_label(label, runs) for label, runs in self.comparison.groups.items()}
-            tables = with_findings(self.tables, data_findings(self.comparison.groups))
+            target = self.comparison.target
+            readable = {key: readable_name(key, target.labels) for key in (target.metric, target.selection_column)}
+            tables = with_findings(
+                self._tables_with({**target.labels, **readable}), data_findings(self.comparison.groups)
+            )
             claims = as_paper_latex(claim_tables(self.claims, "report-claim"), (), self._study) if self.claims else ""
             renamed = [_renamed(table, names) for table in tables]
             return claims + as_latex(renamed, self.warnings, self._study, notice=self._notice)

@@ -17,28 +17,30 @@ from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.names import shown_label
+from fedsim.plots.style import MEGABYTE
 from fedsim.report.formats import FORMATS, _inert, _inert_value, _markdown_line, _markdown_text, _raw, markdown_rows
 from fedsim.report.latex import Cell, PaperTable, as_paper_latex
-from fedsim.report.measures import OWN, _samples
-from fedsim.report.overview import LAST_FIFTH
+from fedsim.report.measures import COSTS, OWN, WORDS, _samples
+from fedsim.report.overview import MISSES, last_fifth
 from fedsim.report.page import _html_tables
-from fedsim.report.paper import _BOLD, Outcome, _capital, as_text_table
-from fedsim.report.pivot import pivot
+from fedsim.report.paper import _BOLD, Outcome, _capital, _cost_name, _cost_title, _goal_rows, as_text_table
+from fedsim.report.pivot import Heading, pivot
 from fedsim.report.summaries import final_and_best
-from fedsim.report.tables import NONE, rounded
+from fedsim.report.tables import NONE, _decimals, rounded
 from fedsim.report.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.group_list import notice_of
-from fedsim.runs.grouping.groups import prefer_finished
+from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.meanings import readable_name
 
 if TYPE_CHECKING:
     import pandas as pd
 
 __all__: list[str] = []
 
-VALUES = ("late", "final", "best")
+VALUES = ("late", "final", "best", *COSTS)
 
 STD_FILES = {"latex": "report_std.tex", "markdown": "report_std.md", "csv": "report_std.csv"}
 
@@ -50,6 +52,17 @@ class _Entry(NamedTuple):
     std: float
     seeds: int
     cell: Cell
+    reached: int | None = None
+    """For a cost, the number of seeds that have reached the target."""
+
+
+class _Column(NamedTuple):
+    title: str
+    """Its name in the frame and in CSV."""
+    heading: Heading
+    outcome: Outcome
+    rows: Mapping[str, str]
+    """The label of the group in each row."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -60,15 +73,26 @@ class ResultsTable:
     _table: PaperTable
     _warnings: Sequence[str]
     _study: str
+    _paper: PaperTable
+    """The table with headings in two levels."""
+
+    @property
+    def _numbers(self) -> list[str]:
+        if all(each.reached is None for each in self._entries):
+            return ["mean", "std", "seeds"]
+        return ["mean", "std", "seeds", "reached"]
 
     @property
     def frame(self) -> pd.DataFrame:
-        """The numbers, with accuracies in percent. ``frame["mean"]``, ``"std"`` and ``"seeds"`` are each a table."""
+        """The numbers, with accuracies in percent. ``frame["mean"]``, ``"std"`` and ``"seeds"`` are each a table.
+
+        A cost also has ``"reached"``. Where this is less than ``"seeds"``, the mean is a lower bound.
+        """
         import pandas as pd
 
-        rows, numbers = pd.DataFrame(self._entries), ["mean", "std", "seeds"]
+        rows, numbers = pd.DataFrame(self._entries), self._numbers
         columns = pd.MultiIndex.from_product(
-            [numbers, self._table.columns[1:]], names=[None, self._table.setting or None]
+            [numbers, list(rows["column"].unique())], names=[None, self._table.setting or None]
         )
         wide = rows.pivot(index="method", columns="column", values=numbers)
         return wide.reindex(index=rows["method"].unique(), columns=columns)
@@ -78,7 +102,7 @@ class ResultsTable:
         check_choice("format", format, FORMATS)
         table, stream = self._table, io.StringIO()
         if format == "latex":
-            return as_paper_latex([table], self._warnings, self._study)
+            return as_paper_latex([self._paper], self._warnings, self._study)
         if format == "markdown":
             cells = [list(map(Cell, table.columns)), *table.sections[""]]
             rows = [[("**{}**" if mark else "{}").format(_markdown_text(text)) for text, mark in row] for row in cells]
@@ -89,9 +113,10 @@ class ResultsTable:
             return "\n\n".join(["\n".join(markdown_rows(rows)), *map(_markdown_line, notes)]) + "\n"
         if format == "csv":
             writer = csv.writer(stream, lineterminator="\n")
-            writer.writerow(["method", _inert(table.setting or "column"), "mean", "std", "seeds"])
-            for method, column, mean, std, seeds, _ in self._entries:
-                writer.writerow([_inert(method), _inert_value(column), _raw(mean), _raw(std), seeds])
+            writer.writerow(["method", _inert(table.setting or "column"), *self._numbers])
+            for method, column, mean, std, seeds, _, reached in self._entries:
+                numbers = [_raw(mean), _raw(std), seeds, reached][: len(self._numbers)]
+                writer.writerow([_inert(method), _inert_value(column), *numbers])
         else:
             print_verdict((), as_text_table(table), stream, all_columns=True)
         return stream.getvalue().lstrip("\n")
@@ -125,28 +150,49 @@ def results_table(
     if not (outcomes := [each for each in outcomes if each.comparison.target.metric != "round"]):
         raise ConfigError("table: the runs have no metric; run them with eval_every=1")
     value = _value_to_show(outcomes, value)
-    by_title, setting, hidden = _columns(outcomes, columns)
-    titles = _titles(list(by_title), setting, headings)
-    entries = [
-        each for title, of in zip(titles, by_title.values(), strict=True) for each in _entries(title, *of, value)
-    ]
+    found, setting, hidden = _columns(outcomes, columns, value)
+    case = outcomes[0].case
+    labels = {**outcomes[0].comparison.target.labels, case.setting: case.setting_name}
+    found = _renamed(found, setting, headings)
+    entries = [each for column in found for each in _entries(column, value)]
     counts = sorted({each.seeds for each in entries if each.seeds})
-    rows = _rows(entries, titles, most_seeds=max(counts, default=0))
-    caption = _caption(outcomes, value, counts)
-    if any(each.cell.mark for each in entries):
-        caption += f" {_BOLD} method."
+    rows = _rows(entries, found, value, most_seeds=max(counts, default=0))
+    caption = _caption(outcomes, value, counts) + _legend(entries)
     if hidden:
-        caption += f" The cells also differ in {', '.join(hidden)}."
+        caption += f" The cells also differ in {', '.join(labels.get(key, key) for key in hidden)}."
     if notice := notice_of(each.comparison.groups for each in outcomes):
         caption = f"{notice} {caption}"
-    case = outcomes[0].case
-    stated = setting.removesuffix(case.setting) + (case.setting_label or case.setting)
-    table = PaperTable("std", caption, ["Method", *titles], {"": rows}, headings.get(setting, stated))
-    return ResultsTable(entries, table, warnings, study_name(each.comparison.groups for each in outcomes))
+    name = f"std-{WORDS[value].word}" if value in COSTS else "std"
+    table, paper = _with_headings(PaperTable(name, caption, [], {"": rows}, setting), found, {**labels, **headings})
+    return ResultsTable(entries, table, warnings, study_name(each.comparison.groups for each in outcomes), paper)
+
+
+def _with_headings(
+    table: PaperTable, columns: Sequence[_Column], texts: Mapping[str, str]
+) -> tuple[PaperTable, PaperTable]:
+    """Return a table with headings in one level and in two, given the user's ``texts`` for settings."""
+    above, values, (key, *_) = zip(*(each.heading for each in columns), strict=True)
+    name = texts.get(key, key)
+    titles = [each.title if each.heading.upper else each.heading.lower for each in columns]
+    setting = texts.get(table.setting, table.setting.replace(key, name))
+    if not any(above):
+        name = setting
+    elif table.setting:
+        name = texts.get(table.setting, name)
+    flat = table._replace(
+        columns=["Method", *(each.replace(f"{key}=", f"{name}=") for each in titles)], setting=setting
+    )
+    return flat, table._replace(columns=["Method", *values], setting=name, above=dict(enumerate(above, 1)))
 
 
 def _value_to_show(outcomes: Sequence[Outcome], value: str | None) -> str:
     """Return one of ``VALUES``, given the user's choice."""
+    if value in COSTS:
+        if all(each.comparison.target.level is None for each in outcomes):
+            raise ConfigError(f"value={value}: needs a target; give one, such as --target 0.7")
+        if not any(value in each.rankings for each in outcomes):
+            raise ConfigError(f"value={value}: the runs do not count their {WORDS[value].word}; choose another value")
+        return value
     if not any(each.metric_key == OWN for each in outcomes):
         return value or "late"
     if value not in (None, "final"):
@@ -155,39 +201,88 @@ def _value_to_show(outcomes: Sequence[Outcome], value: str | None) -> str:
 
 
 def _columns(
-    outcomes: Sequence[Outcome], keys: Sequence[str] | None
-) -> tuple[dict[str, tuple[Outcome, Mapping[str, str]]], str, Sequence[str]]:
-    """Return by title each column's outcome and the group in each of its rows; then the rest of a ``Pivot``."""
+    outcomes: Sequence[Outcome], keys: Sequence[str] | None, value: str
+) -> tuple[list[_Column], str, Sequence[str]]:
+    """Return the columns, their settings, and the settings that vary but are not shown."""
     first = outcomes[0]
     if not first.case.label:
-        labels, setting, hidden = pivot(prefer_finished(first.comparison.groups), keys)
-        name = first.with_unit(_capital(first.comparison.target.metric))
-        return {title or name: (first, rows) for title, rows in labels.items()}, setting, hidden
+        labels, setting, hidden, headings = pivot(_groups(first, value), keys)
+        found = [_Column(title, headings[title], first, rows) for title, rows in labels.items()]
+        return [each if each.title else _named_by_value(each, value) for each in found], setting, hidden
     if keys is not None and not (keys and set(keys) <= {first.case.setting, first.case.scenario and "scenario"}):
         raise ConfigError(f"columns={','.join(keys)}: the study's scenarios and vary give the columns; leave it out")
-    has_one_metric, found = len({each.metric_name for each in outcomes}) == 1, {}
-    for each in outcomes:
-        title = ", ".join(filter(None, (each.case.scenario, each.case.value)))
-        rows = {label: label for label in prefer_finished(each.comparison.groups)}
-        found[title if has_one_metric else f"{title} ({each.metric_name})"] = each, rows
+    has_one_metric, found = len({each.metric_name for each in outcomes}) == 1, []
     setting = first.case.setting
+    for each in outcomes:
+        upper, lower = each.headings
+        if not has_one_metric:
+            lower += f" ({each.metric_name})"
+        rows = {label: label for label in _groups(each, value)}
+        found.append(_Column(", ".join(filter(None, (upper, lower))), Heading(upper, lower, setting), each, rows))
     if setting and first.case.scenario:
         setting = f"scenario, {setting}"
-    return dict(found), setting, ()
+    return found, setting, ()
 
 
-def _titles(defaults: Sequence[str], setting: str, headings: Mapping[str, str]) -> list[str]:
-    """Return the title of each column, with the user's ``headings`` in place of the defaults."""
-    known = [*defaults, *filter(None, [setting])]
+def _groups(outcome: Outcome, value: str) -> Groups:
+    groups = prefer_finished(outcome.comparison.groups)
+    return without_references(groups) if value in COSTS else groups
+
+
+def _named_by_value(column: _Column, value: str) -> _Column:
+    outcome = column.outcome
+    title = outcome.with_unit(_capital(outcome.comparison.target.metric))
+    shown = outcome.with_unit(outcome.capital(outcome.short_name))
+    if value in COSTS:
+        title = shown = _cost_name(value)
+    return column._replace(title=title, heading=Heading("", shown))
+
+
+def _renamed(columns: Sequence[_Column], setting: str, headings: Mapping[str, str]) -> list[_Column]:
+    """Return the columns with the user's ``headings`` in place of their titles, or of one of their two levels."""
+    known = dict.fromkeys(text for each in columns for text in (each.title, *each.heading, setting) if text)
     if unknown := [name for name in headings if name not in known]:
-        raise ConfigError(f"headings={unknown[0]}: no such column, {suggest(unknown[0], known)}")
-    titles = [headings.get(title, title) for title in defaults]
-    if len(set(titles)) < len(titles):
+        raise ConfigError(f"headings={unknown[0]}: no such column, {suggest(unknown[0], list(known))}")
+    renamed = []
+    for each in columns:
+        upper, lower = (headings.get(text, text) for text in each.heading[:2])
+        if each.title in headings:
+            upper, lower = "", headings[each.title]
+        if headings.keys() & {each.title, *each.heading[:2]}:
+            title = ", ".join(filter(None, (upper, lower)))
+            each = each._replace(title=title, heading=Heading(upper, lower, each.heading.setting))
+        renamed.append(each)
+    if len(set(titles := [each.title for each in renamed])) < len(titles):
         raise ConfigError(f"headings={', '.join(titles)}: two columns have the same heading; give each its own")
-    return titles
+    return renamed
 
 
-def _entries(title: str, outcome: Outcome, rows: Mapping[str, str], value: str) -> Iterator[_Entry]:
+def _entries(column: _Column, value: str) -> Iterator[_Entry]:
+    return _cost_entries(column, value) if value in COSTS else _metric_entries(column, value)
+
+
+def _cost_entries(column: _Column, cost: str) -> Iterator[_Entry]:
+    """Yield the costs to the target. With a miss, a mean is a lower bound, which has no deviation and is never best."""
+    ranking = column.outcome.rankings.get(cost, Ranking({}))
+    unit = MEGABYTE if ranking.unit == "bytes" else 1
+    samples = {label: ranking.samples.get(label, {}).values() for label in column.rows.values()}
+    means = {label: float(np.mean([each.value for each in own])) / unit for label, own in samples.items() if own}
+    best, form = _best_labels(means, ranking, False), f".{max(1, _decimals(min(means.values(), default=0), 2))}f"
+    for row, label in column.rows.items():
+        mean, std, seeds = means.get(label, math.nan), math.nan, len(samples[label])
+        reached = sum(not each.missed for each in samples[label])
+        cell = Cell(rounded(mean, form) if seeds else NONE, "best" if label in best else "")
+        if reached < seeds:
+            cell = Cell(f"> {cell.text} ({reached}/{seeds})")
+        elif seeds > 1:
+            std = float(np.std([each.value for each in samples[label]], ddof=1)) / unit
+            cell = cell._replace(text=f"{cell.text} ± {std:{form}}")
+        method = shown_label(row, column.outcome.comparison.groups[label])
+        yield _Entry(method, column.title, mean, std, seeds, cell, reached)
+
+
+def _metric_entries(column: _Column, value: str) -> Iterator[_Entry]:
+    title, _, outcome, rows = column
     comparison = outcome.comparison
     ranking = outcome.rankings.get(OWN) or outcome.rankings.get("final" if value == "best" else value)
     numbers = _numbers(outcome, ranking, list(rows.values()), value)
@@ -232,26 +327,48 @@ def _cell_text(outcome: Outcome, label: str, mean: float, std: float, seeds: int
     return text
 
 
-def _rows(entries: Sequence[_Entry], titles: Sequence[str], most_seeds: int) -> list[list[Cell]]:
+def _rows(entries: Sequence[_Entry], columns: Sequence[_Column], value: str, most_seeds: int) -> list[Sequence[Cell]]:
     """Return a row for each method. A cell with fewer seeds than others has their number in parentheses."""
     cells = {}
-    for method, title, _, _, seeds, cell in entries:
-        if 0 < seeds < most_seeds:
+    for method, title, _, _, seeds, cell, reached in entries:
+        if 0 < seeds < most_seeds and reached in (None, seeds):
             cell = cell._replace(text=f"{cell.text} ({seeds})")
         cells[method, title] = cell
-    methods = dict.fromkeys(each.method for each in entries)
-    return [[Cell(method), *(cells.get((method, title), Cell(NONE)) for title in titles)] for method in methods]
+    rows = []
+    if value in COSTS:
+        outcomes = [each.outcome for each in columns]
+        rows = _goal_rows(outcomes, value, [each if value in each.rankings else None for each in outcomes])
+    for method in dict.fromkeys(each.method for each in entries):
+        rows.append([Cell(method), *(cells.get((method, each.title), Cell(NONE)) for each in columns)])
+    return rows
+
+
+def _legend(entries: Sequence[_Entry]) -> str:
+    text = ""
+    if any(each.reached not in (None, each.seeds) for each in entries):
+        text += f" {MISSES}."
+    if any(each.cell.mark for each in entries):
+        text += f" {_BOLD} method."
+    return text
+
+
+def _subject(outcomes: Sequence[Outcome], value: str) -> str:
+    if value in COSTS:
+        return _cost_title([each for each in outcomes if value in each.rankings], value)
+    names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name) for each in outcomes))
+    targets = [each.comparison.target for each in outcomes]
+    chosen_by = " or ".join(dict.fromkeys(readable_name(each.selection_column, each.labels) for each in targets))
+    late = f"averaged {last_fifth(outcomes[0].comparison)}"
+    when = {"late": late, "final": "at the end of the run", "best": f"at the best {chosen_by}"}
+    return f"{outcomes[0].capital(names)}, {when[value]}"
 
 
 def _caption(outcomes: Sequence[Outcome], value: str, counts: Sequence[int]) -> str:
-    names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name) for each in outcomes))
-    chosen_by = " or ".join(dict.fromkeys(each.comparison.target.selection_column for each in outcomes))
-    when = {"late": f"averaged {LAST_FIFTH}", "final": "at the end of the run", "best": f"at the best {chosen_by}"}
     most = max(counts, default=0)
     over = {0: "no finite result", 1: "one seed"}.get(most, f"mean ± standard deviation over {most} seeds")
     if len(counts) > 1:
         over += ", or over the number in parentheses"
-    caption = f"{_capital(names)}, {when[value]}: {over}."
+    caption = f"{_subject(outcomes, value)}: {over}."
     is_whole = all(prefer_finished(each.comparison.groups).keys() == each.comparison.groups.keys() for each in outcomes)
     if not is_whole:
         caption += " Unfinished runs are left out."

@@ -83,17 +83,21 @@ class ScenarioReport(BaseReport):
         return [self.reports[case.label]._outcome._replace(case=case) for case in self.cases]
 
     @property
+    def _shown_reports(self) -> dict[str, Report]:
+        return {case.shown_label: self.reports[case.label] for case in self.cases}
+
+    @property
     def verdict(self) -> list[str]:
         """The results of claims, and the verdict on each case after its label."""
         return [*self._claim_lines, *self._general_verdict]
 
     @property
     def _general_verdict(self) -> list[str]:
-        return [f"{label}: {' '.join(each._general_verdict)}" for label, each in self.reports.items()]
+        return [f"{label}: {' '.join(each._general_verdict)}" for label, each in self._shown_reports.items()]
 
     @property
     def _whole_verdict(self) -> list[str]:
-        of_cases = [f"{label}: {' '.join(each._whole_verdict)}" for label, each in self.reports.items()]
+        of_cases = [f"{label}: {' '.join(each._whole_verdict)}" for label, each in self._shown_reports.items()]
         return [*of_cases, *ablation_verdict(self._ablations)]
 
     @cached_property
@@ -119,14 +123,14 @@ class ScenarioReport(BaseReport):
         """The tables of methods by cases."""
         uncorrected = [each for each in self.reports.values() if OWN not in each.rankings]
         notes = dict.fromkeys(line for each in uncorrected for line in each._alone_notes.values())
-        tables = map(as_text_table, paper_tables(self._outcomes))
+        tables = map(as_text_table, paper_tables(self._outcomes, stacked=True))
         return [replace(each, notes=[*notes, *self.remarks]) if notes or self.remarks else each for each in tables]
 
     @cached_property
     def _details(self) -> list[TextTable]:
         return [
             replace(table, heading=f"{label}: {table.heading}")
-            for label, each in self.reports.items()
+            for label, each in self._shown_reports.items()
             for table in (*each._short_tables, *each._details)
         ]
 
@@ -186,11 +190,11 @@ class ScenarioReport(BaseReport):
 
     @property
     def _brief(self) -> Brief:
-        reports, table, setting = self.reports.values(), self.overview, self.cases[0].setting
+        reports, table, setting = self.reports.values(), self.overview, self.cases[0].setting_name
         sentences = (
-            brief_claims(self.claims)
+            brief_claims(self._shown_claims)
             if self.claims
-            else [*cases_verdict(self.reports), brief_ablation(self._ablations)]
+            else [*cases_verdict(self._shown_reports), brief_ablation(self._ablations)]
         )
         if not any(each[0] for each in sentences):
             sentences = [["No case has two methods to compare."]]
@@ -208,7 +212,7 @@ class ScenarioReport(BaseReport):
 
     @property
     def _short_verdict(self) -> list[str]:
-        firsts = [f"{label}: {each._general_verdict[0]}" for label, each in self.reports.items()]
+        firsts = [f"{label}: {each._general_verdict[0]}" for label, each in self._shown_reports.items()]
         firsts += dict.fromkeys(f"However, {line}." for each in self.reports.values() for line in each.caveats)
         return [
             *(self._general_verdict if len(self.cases) <= WHOLE_VERDICTS else firsts),
@@ -221,13 +225,14 @@ class ScenarioReport(BaseReport):
             with output(folder, VARY_FILE) as draft:
                 draft.write_text(ablation_csv(self._ablations), encoding="utf-8", newline="\n")
         site_csv = self._joined([self.sites[each].csv() if each in self.sites else "" for each in self.reports])
+        sites = {label: each.sites for label, each in self._shown_reports.items() if each.sites}
         site_tables = [
             replace(table, heading=f"{label}: {table.heading}")
-            for label, each in self.sites.items()
+            for label, each in sites.items()
             for table in each.tables
         ]
         looks = looks_of(self._outcomes, style)
-        return figures | write_sites(folder, self.sites, site_csv, site_tables if latex else (), looks)
+        return figures | write_sites(folder, sites, site_csv, site_tables if latex else (), looks)
 
     def _markdown(self) -> str:
         return "\n".join(
@@ -238,7 +243,7 @@ class ScenarioReport(BaseReport):
         return self._joined([each._ranking_csv() for each in self.reports.values()])
 
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
-        groups = {label_in(name, case.label): runs for case in self.cases for name, runs in case.groups.items()}
+        groups = {label_in(name, case.shown_label): runs for case in self.cases for name, runs in case.groups.items()}
         tables, figures = [*self._summaries, *self._ablation_tables], {"curves": curves, **others}
         parts = tables, figures, self.warnings, self._details, self.notes
         return cases_page(groups, self._head, self._whole_verdict, *parts)

@@ -22,8 +22,9 @@ from fedsim.report.summaries import by_seed
 from fedsim.report.tables import NONE, rounded
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of, seed_of
+from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
-from fedsim.runs.meanings import is_evaluated_at_sites
+from fedsim.runs.meanings import is_evaluated_at_sites, readable_name
 from fedsim.runs.own_rows import has_sites, have_client_test, only_validates, own_results
 from fedsim.runs.reference import REFERENCES, reference_of
 
@@ -121,6 +122,11 @@ class SiteResults:
     """What the check of the data has found."""
     sites_per_unit: float = 1.0
     """The mean number of sites at which a tested group has rows."""
+
+    @property
+    def name(self) -> str:
+        """The metric in words."""
+        return readable_name(self.metric, labels_of(self.groups.values()))
 
     @property
     def deployed(self) -> list[str]:

@@ -99,11 +99,11 @@ class SiteReport:
         if len(results.deployed) == len(results.groups):
             rows = f"its own {results.part} rows, measured at the site"
         kinds = (
-            (results.clients, labels, f"{_BY_SITE}: final {results.metric} of each site's model on {rows}"),
+            (results.clients, labels, f"{_BY_SITE}: final {results.name} of each site's model on {rows}"),
             (
                 results.held_out,
                 [label for label in labels if any(label in site.scores for site in results.held_out)],
-                f"{_HELD_OUT}, which never trained: final {results.metric} of the global model on their test rows",
+                f"{_HELD_OUT}, which never trained: final {results.name} of the global model on their test rows",
             ),
         )
         for sites, shown, heading in kinds:
@@ -118,7 +118,7 @@ class SiteReport:
             if len(sites) > MOST_ROWS:
                 tables.append(self._distribution(sites, shown, gaining, heading))
                 sites = self._worst(sites, (*methods, *shown)[0], bool(gaining))
-                heading = f"the {len(sites)} worst of these sites by {'gain' if gaining else results.metric}"
+                heading = f"the {len(sites)} worst of these sites by {'gain' if gaining else results.name}"
                 heading += f" of {(*methods, *shown)[0]}; report_sites.csv has all"
             tables.append(replace(self._table(sites, shown, gaining, heading), notes=notes))
         return tables
@@ -163,7 +163,7 @@ class SiteReport:
     def _notes(self, has_gains: bool) -> list[str]:
         results, notes = self.results, self._interval_notes() if has_gains else []
         if results.metric in _MEANINGS:
-            notes.insert(0, f"{results.metric}: {_MEANINGS[results.metric]}; 0.5 is chance, and 1 is perfect")
+            notes.insert(0, f"{results.name}: {_MEANINGS[results.metric]}; 0.5 is chance, and 1 is perfect")
         if results.deployed:
             notes.append(
                 f"the nodes of {_names(results.deployed)} report these numbers without noise, outside any privacy "
@@ -251,7 +251,7 @@ class SiteReport:
                     TextTable("", ["held out" if table.heading.startswith(_HELD_OUT) else first, *others], rows)
                 )
         columns = [name for table in tables for name in table.columns]
-        legend: list[Wordings] = [(f"By site: final {results.metric} on its own {results.part} rows.", "")]
+        legend: list[Wordings] = [(f"By site: final {results.name} on its own {results.part} rows.", "")]
         if any(name.startswith(_GAIN_OF) for name in columns):
             legend.append(["Gain: over training alone (95 % confidence interval)."])
         if results.deployed:
@@ -327,7 +327,7 @@ def alone_notes(comparison: Comparison, sites: SiteReport | None) -> dict[str, s
     """Return a note for each group that trains alone at natural clients, but is measured on the rows of all."""
     remedy = "see the table by site" if sites else "for results by site, run it with problem.client_test=0.2"
     return {
-        label: f"{label}: {comparison.target.metric} is that of each site's model on the test rows of all sites, which "
+        label: f"{label}: {comparison.target.name} is that of each site's model on the test rows of all sites, which "
         f"does not show whether a site gains; {remedy}"
         for label, runs in comparison.groups.items()
         if is_judged_on_other_sites(runs, comparison.target.metric)
@@ -346,7 +346,7 @@ def with_own_rows(table: TextTable, sites: SiteReport | None, notes: Mapping[str
         ]
         for row in table.rows
     ]
-    heading = f"{table.heading} Own rows: final {sites.results.metric} on each site's own test rows, mean over sites."
+    heading = f"{table.heading} Own rows: final {sites.results.name} on each site's own test rows, mean over sites."
     return TextTable(heading, [*table.columns, "own rows"], rows, table.notes)
 
 
@@ -377,7 +377,7 @@ def sites_figure(reports: Mapping[str, SiteReport], looks: Looks, ax: OwnAxes = 
             values = {label: [*own, results.mean(label, results.left_out)] for label, own in values.items()}
             gains = {label: [*own, results.mean_gain(label)] for label, own in gains.items()}
         estimates = {label: [Estimate(*each[:3]) for each in own] for label, own in gains.items()}
-        panels.append(SitePanel(title, results.metric, results.groups, names, values, estimates, is_distribution))
+        panels.append(SitePanel(title, results.name, results.groups, names, values, estimates, is_distribution))
     return site_figure(panels, looks, ax)
 
 

@@ -65,7 +65,7 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
     target, groups = comparison.target, comparison.groups
     if target.metric == "round" and target.level is None:  # the runs have no evaluations
         return []
-    columns = ["group", "seeds", f"final {target.metric}", target.best_name]
+    columns = ["group", "seeds", f"final {target.name}", target.best_name]
     rows = [
         [label, str(seed_count(groups[label])), _metric(summary.final, target), _metric(summary.best, target)]
         for label, summary in comparison.summaries[0].items()
@@ -156,7 +156,7 @@ def _totals_table(comparison: Comparison) -> TextTable:
 def _difference_table(comparison: Comparison) -> TextTable:
     """Return the table of differences from the baseline, with a row for each group and target."""
     target, has_several = comparison.target, len(comparison.targets) > 1
-    columns = ["group", "baseline", *(["target"] if has_several else []), f"final {target.metric}", target.best_name]
+    columns = ["group", "baseline", *(["target"] if has_several else []), f"final {target.name}", target.best_name]
     if target.level is not None:
         columns += _effort_columns(comparison)
     decimals = 4 if "accuracy" in target.metric else None
@@ -231,10 +231,10 @@ def heading(comparison: Comparison) -> str:
         chosen = " (target chosen from the data)" if target.is_automatic else ""
         sign = ">=" if target.larger_is_better else "<="
         streak = f" in {target.in_a_row} evaluations in a row" if target.in_a_row > 1 else ""
-        goal = f"target {target.selection_column} {sign} {levels}{streak}{chosen}"
+        goal = f"target {target.selection_name} {sign} {levels}{streak}{chosen}"
     settings = list(dict.fromkeys(key for values in distinctions(groups).values() for key in values))
-    differ = f"; groups differ in {', '.join(settings)}" if settings else ""
-    return f"{prefix}{target.metric}, {_MEAN} over seeds; {goal}{differ}"
+    differ = f"; groups differ in {', '.join(target.labels.get(key, key) for key in settings)}" if settings else ""
+    return f"{prefix}{target.name}, {_MEAN} over seeds; {goal}{differ}"
 
 
 def _metric(value: Interval, target: Target) -> str:

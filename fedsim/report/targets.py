@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.paired import Value
 from fedsim.runs.loading import Warn
-from fedsim.runs.meanings import CLIENTS_TEST, DIFFERENT, examples_of, has_private_layers, validation_twin
+from fedsim.runs.meanings import CLIENTS_TEST, DIFFERENT, examples_of, has_private_layers, label_or_key, validation_twin
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
@@ -39,6 +39,18 @@ class Target:
     """Which values of the metric are better, ``"larger"`` or ``"smaller"``; None to decide by its name."""
     in_a_row: int = 1
     """The level is reached at the first of so many evaluations in a row that are at least as good."""
+    labels: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The user's texts for metrics and settings, by key."""
+
+    @property
+    def name(self) -> str:
+        """The user's text for the metric, or else its key."""
+        return label_or_key(self.metric, self.labels)
+
+    @property
+    def selection_name(self) -> str:
+        """The same for the ``selection_column``."""
+        return label_or_key(self.selection_column, self.labels)
 
     @property
     def larger_is_better(self) -> bool:
@@ -49,8 +61,8 @@ class Target:
     def best_name(self) -> str:
         """Heading of the column with the best value, which names the ``selection_column``."""
         if self.selection_column == self.metric:
-            return f"best {self.metric}"
-        return f"{self.metric} at best {self.selection_column}"
+            return f"best {self.name}"
+        return f"{self.name} at best {self.selection_name}"
 
 
 def choose_target(

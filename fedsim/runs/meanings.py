@@ -1,4 +1,4 @@
-"""Says on which examples a column of ``metrics`` is measured, and which column is its twin on validation examples."""
+"""Says what a column of ``metrics`` is called, on which examples it is measured, and which is its validation twin."""
 
 from __future__ import annotations
 
@@ -17,8 +17,21 @@ TEST_CAVEAT = "test_caveat"
 
 _COLUMN = re.compile(
     r"(?P<of>personal_|(own_)?client_|nodes_|average_(?!precision)|train_(?!set_))?"
-    r"(?P<train>train_set_)?(?P<val>val_)?(?P<name>.*?)(_std|_worst)?"
+    r"(?P<train>train_set_)?(?P<val>val_)?(?P<name>.*?)(?P<over>_std|_worst)?"
 )
+
+_NAMES = {
+    "auc": "AUC", "macro_f1": "macro F1", "entity_f1": "entity F1", "f1": "F1", "mae": "MAE", "mse": "MSE",
+    "rmse": "RMSE", "r2": "R²", "iou": "IoU", "dice": "Dice score", "c_index": "C-index", "brier_score": "Brier score",
+    "backdoor": "backdoor success rate", "consensus": "consensus distance",
+}  # fmt: skip
+"""The metrics of fedsim whose names are more than their keys with spaces."""
+
+_AFFIXES = {
+    "val_": "validation {}", "train_set_": "training-set {}", "train_": "training {}", "personal_": "personalized {}",
+    "client_": "client {}", "own_client_": "personalized client {}", "nodes_": "peers' {}",
+    "average_": "average {}", "_std": "standard deviation of {}", "_worst": "worst-tenth {}",
+}  # fmt: skip
 
 
 class _Run(Protocol):
@@ -84,6 +97,25 @@ def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
     return DIFFERENT if len(found) > 1 else next(iter(found), None)
 
 
+def readable_name(column: str, labels: Mapping[str, str]) -> str:
+    """Return a column in words, such as ``peers' validation AUC``, given the user's ``labels`` of metrics."""
+    parts = _COLUMN.fullmatch(column)
+    if column in labels or parts is None:
+        return labels.get(column, column)
+    if parts["val"] and (twin := column.replace("val_", "", 1)) in labels:
+        return f"validation {labels[twin]}"
+    name = {**_NAMES, **labels}.get(parts["name"], parts["name"].replace("_", " "))
+    for affix in filter(None, parts.group("val", "train", "of", "over")):
+        name = _AFFIXES[affix].format(name)
+    return name
+
+
+def label_or_key(column: str, labels: Mapping[str, str]) -> str:
+    """Return :func:`readable_name` if a label changes it, or else the key, by which programs find a table's column."""
+    name = readable_name(column, labels)
+    return name if column in labels or name != readable_name(column, {}) else column
+
+
 def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> str:
     """Return a text such as ``accuracy on the test set``; ``name`` replaces the name of the column in it."""
     runs = list(runs)
@@ -91,5 +123,5 @@ def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> 
     if examples in (TEST_SET, VALIDATION_SET) and any(map(may_train_on_test_set, runs)):
         examples = examples.replace("the", "the server's", 1)
     # The prefix would be read as Flower's nodes. A name that quotes the column keeps it.
-    title = re.sub("^nodes_", "peers' ", metric) if name is None else re.sub("^nodes ", "peers' ", name)
+    title = re.sub("^nodes_", "peers' ", metric) if name is None else name
     return title + ("" if examples is None else f" on {examples}")

@@ -43,8 +43,9 @@ def _case(study: Study, name: str, scenario: Scenario, point: Mapping[str, Any])
     targets = study.targets if scenario.targets is None else scenario.targets
     case = Case(name, setting.lstrip("+"), value, targets, study.metric, study.better, study.baseline)
     figure = dict(study.figure)
-    text = figure.pop("labels", {}).get(case.setting, "")
-    return replace(case, in_a_row=study.in_a_row, figure=figure, rank_by=study.rank_by, setting_label=text)
+    labels = figure.pop("labels", {})
+    case = replace(case, setting_label=labels.get(case.setting, ""), labels=labels)
+    return replace(case, in_a_row=study.in_a_row, figure=figure, rank_by=study.rank_by)
 
 
 def _study_of_case(study: Study, case: Case, scenario: Scenario, point: Mapping[str, Any]) -> Study:

@@ -91,7 +91,6 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     if has_own_base and "vary" in changes:
         content = {**content, "vary": changes["vary"]}
     content = _on_base(content)
-    keeps_vary = "figure" in written and not changes.keys() & {"vary", "~vary"}
     extends_as_base = "tuning" not in written and not any(key.startswith("tuning.extend") for key in changes)
     _replace_sections(content, changes)
     tuning = _tuning(content.get("tuning"), changes)
@@ -124,7 +123,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         targets=_targets(content.get("target")),
         metric=_metric(content.get("metric")),
         better=_better(content.get("better")),
-        figure=_figure(content.get("figure"), vary, keeps_vary),
+        figure=_figure(content.get("figure")),
         scenarios=scenarios,
         vary=vary,
         chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
@@ -462,17 +461,13 @@ def _baseline(value: Any, methods: Iterable[Method]) -> str | None:
     return check_choice("baseline", str(value), [each.label for each in methods])
 
 
-def _figure(value: Any, varied: Collection[str], keeps_vary: bool) -> dict[str, Any]:
-    """Return the options of the figure. If the command line replaces ``vary``, the label of its setting goes, too."""
+def _figure(value: Any) -> dict[str, Any]:
+    """Return the options of the figure."""
     figure = _mapping("figure", value, ("x", "labels", *CurveOptions.__annotations__))
     check_options({key: each for key, each in figure.items() if key not in ("x", "labels")})
     if "labels" in figure:
         labels = _mapping("figure.labels", figure["labels"])
-        unknown = labels.keys() - set(varied)
-        if keeps_vary and unknown:
-            key = unknown.pop()
-            raise ConfigError(f"figure.labels: {key} is not the setting of vary; correct it, or leave it out")
-        figure["labels"] = {key: check_setting_label(key, text) for key, text in labels.items() if key in varied}
+        figure["labels"] = {key: check_setting_label(key, text) for key, text in labels.items()}
     if "x" in figure:
         axes = figure["x"] if isinstance(figure["x"], list) and figure["x"] else [figure["x"]]
         figure["x"] = [check_choice("figure.x", each, (*get_args(XAxis), RATIOS)) for each in axes]

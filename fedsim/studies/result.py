@@ -129,7 +129,8 @@ class StudyResult:
             or yaml_text(self.study.with_values(self.chosen, [case.label for case, _ in cases_of(self.study)])),
         }
         if self.choices:
-            table = replace(choice_table(self.choices), notes=[f"Tuned with {self.study.tuning_seeds_text}."])
+            table = choice_table(self.choices, self.study.figure.get("labels"))
+            table = replace(table, notes=[f"Tuned with {self.study.tuning_seeds_text}."])
             texts[TUNING_FILE] = as_markdown([table])
         elif is_output(self.path, TUNING_FILE):
             (self.path / TUNING_FILE).unlink()

@@ -23,6 +23,7 @@ from fedsim.studies.chosen_file import chosen_text
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
 from fedsim.studies.file import LIMITS
 from fedsim.studies.given_file import GivenStudy
+from fedsim.studies.labels import with_labels
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.planner import Planner, chosen_values, final_runs
@@ -111,9 +112,10 @@ class Stages:
         self.failed += tuning_runs.failed.values()
         chosen, decided = chosen_values(self.plan, choices), self.planner.after(tuning, choices)
         self._store(decided)
-        groups = self._final_runs(chosen, final, tuning_runs.left)
-        if not groups:
+        complete = self._final_runs(chosen, final, tuning_runs.left)
+        if not complete:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
+        groups = with_labels(complete, study, self._warn)
         cases = [
             replace(
                 case,

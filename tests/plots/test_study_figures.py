@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import matplotlib
 import pytest
+from matplotlib.figure import Figure
 
 import fedsim
 from fedsim.cli.main import main
@@ -45,5 +48,25 @@ def test_a_varied_setting_has_the_users_label_and_deviations(tmp_path):
             assert main(["plot", name, str(tmp_path), flag, "local.lr=stepsize", "--band=std", f"--out={out}"]) == 0
         assert "stepsize" in out.read_text()
         assert "deviation" in out.read_text()
-    with pytest.raises(fedsim.ConfigError, match="is not the setting of vary"):
-        fedsim.compare(STUDY | {"figure": more["figure"]}, out=tmp_path)
+
+
+def test_the_labels_of_a_study_are_in_all_its_tables_and_figures(tmp_path, capsys):
+    labels = {"local.steps": "τ", "accuracy": "mAcc", "local.lr": "η", "acuracy": "x"}
+    methods = {"A": {"strategy": "fedavg", "grid": {"local.lr": [0.1, 0.2]}}, "B": {"strategy": "fedavg"}}
+    claims = [{"text": "A wins", "method": "A", "against": ["B"], "by": "late"}]
+    study = STUDY | {"vary": {"local.steps": [1, 2]}, "methods": methods, "claims": claims}
+    study["settings"] = {key: each for key, each in STUDY["settings"].items() if key != "local.steps"}
+    result = fedsim.compare(study | {"figure": {"labels": labels}}, out=tmp_path, jobs=1, table=True, format="latex")
+    assert capsys.readouterr().out.endswith((tmp_path / "report_std.tex").read_text())
+    (warning,) = (line for line in result.report.warnings if "labels" in line)
+    assert warning.startswith("figure.labels: acuracy: has no effect")
+    for name in ("report.md", "report_table.tex", "report_std.tex", "report_std.md", "tuning.md"):
+        text = re.sub("Warning: .*", "", (tmp_path / name).read_text())
+        assert "mAcc" in text
+        assert not re.findall(r"(?i:accuracy)|MAcc|local\.\w+", text), name
+    assert set(result.table["metric"]) == {"accuracy"}
+    for report in (result.report, make_report(tmp_path)):
+        assert report.figure().axes[0].get_ylabel() == vary_figure(report._outcomes).axes[0].get_ylabel() == "mAcc"
+    ax = Figure().subplots()
+    fedsim.plots.metric_against_time(tmp_path, ax)
+    assert (ax.get_ylabel(), ax.lines[0].get_label()) == ("mAcc", "A, τ=1")

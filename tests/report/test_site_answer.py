@@ -124,7 +124,7 @@ def test_a_pooled_r2_is_shown_with_that_within_sites_if_their_levels_make_it(lev
 def test_the_concordance_index_is_explained(groups) -> None:
     sites = report_of(groups).sites
     (table,) = replace(sites, results=replace(sites.results, metric="c_index")).tables
-    assert table.notes[0].startswith("c_index: the concordance index")
+    assert table.notes[0].startswith("C-index: the concordance index")
 
 
 def test_missing_seeds_are_named(groups, tmp_path) -> None:

@@ -14,7 +14,7 @@ from support.written_runs import made_up_run
 
 from fedsim.report.ablation import ablation_csv, ablation_tables, ablation_verdict, ablations, brief_ablation
 from fedsim.report.comparison import Comparison
-from fedsim.report.paper import Outcome
+from fedsim.report.paper import Outcome, as_text_table
 from fedsim.report.targets import Target
 from fedsim.report.verdict import mishaps, reservations, verdict
 from fedsim.runs.grouping.cases import Case
@@ -251,15 +251,19 @@ def test_the_values_of_a_setting_are_tested_against_each_other_for_each_method()
     assert ablation_verdict(found) == [
         "Effect of alpha on the time to 50 % accuracy: for M, 2 is significantly better than 1; for N, no two values "
         "differ significantly; for O, too few seeds have a result for a test.",
-        "Effect of alpha on the mean accuracy over the last fifth of the run: for M, N and O, no two values differ "
-        "significantly.",
+        "Effect of alpha on the mean accuracy over the last fifth of simulated time: for M, N and O, no two values "
+        "differ significantly.",
     ]
     assert brief_ablation(found) == [ablation_verdict(found)[0], "alpha has a significant effect for M."]
     assert brief_ablation(found[1:3]) == ["Where it could be tested, the effect of alpha is not significant."]
     assert (brief_ablation(found[2:3]), brief_ablation([])) == (["The effect of alpha could not be tested."], [""])
     test = stats.ttest_rel(np.log(A), np.log(TWICE))
     of_time, of_metric = ablation_tables(found)
-    assert (of_time.name, of_time.columns[2], of_metric.name) == ("vary-time", "Ratio against best", "vary-metric")
+    assert (of_time.name, as_text_table(of_time).columns[2], of_metric.name) == (
+        "vary-time",
+        "Ratio against best",
+        "vary-metric",
+    )
     assert cells(of_time)[:2] == [
         ["M", "1", f"2.00 ({ratio_interval(TWICE, A)})", "0/3", f"{test.pvalue:.3f}"],
         ["M", "2", "best", "-", "-"],
@@ -283,10 +287,10 @@ def test_each_scenario_is_tested_by_itself_and_only_with_one_target():
     row += [outcome("1", "Y", times={"M": A}), outcome("2", "Y", times={"M": TWICE}, target=replace(HALF, level=0.6))]
     found = ablations(row)
     assert [(each.outcome, each.measure) for each in found] == [(row[0], "late"), (row[2], "late")]
-    assert ablation_verdict(found)[0].endswith("of the run (X): for M, 1 is significantly better than 2.")
+    assert ablation_verdict(found)[0].endswith("of simulated time (X): for M, 1 is significantly better than 2.")
     assert brief_ablation(found)[1] == "alpha has a significant effect for M in at least one scenario."
     (table,) = ablation_tables(found)
-    assert (table.columns[2], "in one scenario" in table.caption) == ("Difference in points against best", True)
+    assert (table.columns[2], "in one scenario" in table.caption) == ("Difference in points", True)
     assert (cells(table, "X")[1][2][:7], cells(table, "Y")[1][2][:5]) == ("-20.00 ", "+0.00")
     assert ablations([each._replace(case=Case(each.case.scenario)) for each in row]) == []
 
@@ -301,7 +305,7 @@ def test_an_unfinished_value_is_left_out_and_a_diverged_one_only_of_the_metric()
     assert brief_ablation(found) == ["The effect of alpha could not be tested."]
     table = ablation_tables(found)[0]
     assert [each[2:4] for each in cells(table)] == [["never reached", "-"], ["-", "-"], ["-", "0/3"], ["left out", "-"]]
-    assert (table.columns[2], table.caption.endswith("gives a bound.")) == ("Difference in s against best", True)
+    assert (table.columns[2], table.caption.endswith("gives a bound.")) == ("Difference in s", True)
     assert [each.measure for each in ablations(row[::2])] == ["time"]
 
 

@@ -59,9 +59,10 @@ class Case:
         tuned_by: the criterion of the tuning and its column, such as ``final val_accuracy``; empty without tuning.
         claims: those of the whole study.
         name: the name of the study, by its file.
-        setting_label: the user's text for the varied setting in figures; empty for its key.
+        setting_label: the user's text for the varied setting; empty for its key.
         limitations: the texts of those of the study that hold in this case.
         trials: how many combinations each method has tried, such as ``FedAvg 4 (1 added)``; empty without tuning.
+        labels: the user's texts for metrics and settings, by key.
     """
 
     scenario: str = ""
@@ -83,11 +84,22 @@ class Case:
     setting_label: str = ""
     limitations: Sequence[str] = ()
     trials: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def label(self) -> str:
         """A text such as ``Skewed, privacy.epsilon=2``."""
         return ", ".join(filter(None, (self.scenario, self.setting and f"{self.setting}={self.value}")))
+
+    @property
+    def setting_name(self) -> str:
+        """The varied setting as tables and figures name it."""
+        return self.setting_label or self.setting
+
+    @property
+    def shown_label(self) -> str:
+        """The label with the user's text for the setting."""
+        return Case(self.scenario, self.setting_name, self.value).label
 
 
 def label_in(method: str, case: str) -> str:
@@ -120,7 +132,7 @@ def methods_by_label(entries: Iterable[Mapping[str, Any]]) -> dict[str, tuple[st
 
 
 def check_setting_label(key: str, text: object) -> str:
-    """Return the user's label for a setting, which must be a text."""
+    """Return the user's label for a setting or a metric, which must be a text."""
     if not isinstance(text, str) or not text.strip():
         raise ConfigError(f"label {key}={text}: needs a text, such as 'learning rate'")
     return text
@@ -137,11 +149,11 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() | {"figure", "claims", "limitations", *_LATER_TEXTS} == vars(Case()).keys()
-        and isinstance(entry.get("figure", {}), dict)
+        and entry.keys() | {"figure", "claims", "limitations", "labels", *_LATER_TEXTS} == vars(Case()).keys()
+        and all(isinstance(entry.get(key, {}), dict) for key in ("figure", "labels"))
+        and _are_texts(list(entry.get("labels", {}).values()))
         and all(isinstance(entry.get(key, ""), str) for key in _LATER_TEXTS)
-        and isinstance(entry.get("limitations", []), list)
-        and all(isinstance(each, str) for each in entry.get("limitations", ()))
+        and _are_texts(entry.get("limitations", []))
         and isinstance(entry.get("claims", []), list)
         and all(map(_is_claim, entry.get("claims", ())))
         and all(isinstance(entry[key], str) for key in ("scenario", "setting", "value"))
@@ -153,12 +165,16 @@ def _is_case(entry: Any) -> bool:
     )
 
 
+def _are_texts(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(each, str) for each in value)
+
+
 def _is_claim(entry: Any) -> bool:
     lists = ("against", "scenarios", "changed", "cases")
     return (
         isinstance(entry, dict)
         and entry.keys() == {"text", "method", "by", *lists}
-        and all(isinstance(entry[key], list) and all(isinstance(each, str) for each in entry[key]) for key in lists)
+        and all(_are_texts(entry[key]) for key in lists)
         and all(isinstance(entry[key], str) for key in ("text", "method"))
         and entry["by"] in CLAIM_MEASURES
         and bool(entry["against"] and entry["cases"])

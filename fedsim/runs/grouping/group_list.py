@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError
@@ -22,7 +22,14 @@ Groups = Mapping[str, Sequence[Run]]
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
-class StudyRun(Run):
+class LabelledRun(Run):
+    """A run with its study's texts for settings and metrics, so that every table and figure of it has them."""
+
+    labels: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class StudyRun(LabelledRun):
     """A final run of a study."""
 
     study: Path
@@ -56,6 +63,12 @@ def listed_groups(folder: Path) -> dict[str, list[Path]] | None:
         if not isinstance(names, list) or not all(map(is_below, names)):
             raise ConfigError(f"{path}: {label} must be a list of folders below {folder}; repair or delete the file")
     return {label: [folder / name for name in names] for label, names in listed.items()}
+
+
+def labels_of(groups: Iterable[Sequence[Run]]) -> dict[str, str]:
+    """Return the texts for settings and metrics, by key, that the studies of some groups of runs state."""
+    labelled = (run for runs in groups for run in runs if isinstance(run, LabelledRun))
+    return {key: text for run in labelled for key, text in run.labels.items()}
 
 
 def notice_of(groups: Iterable[Groups]) -> str:

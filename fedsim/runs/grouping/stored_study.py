@@ -121,7 +121,8 @@ class StoredStudy:
 
     def _fields(self, run: Run) -> dict[str, Any]:
         own = {name: getattr(run, name) for name in ("path", "config", "manifest", "finished")}
-        return own | {"study": self.folder, "notice": self.notice}
+        labels = self.cases[0].get("labels", {}) if self.cases else {}
+        return own | {"study": self.folder, "notice": self.notice, "labels": labels}
 
 
 def plan_statuses(plan: StudyPlan, folder: Path, names: Iterable[str] | None = None) -> dict[str, str]:
