@@ -555,7 +555,7 @@ _TENTH = (
     ("runs.provenance.identity", "runs.provenance.ingredients", "OF_MODULE MAXIMUM_FILES same_data loads_other_data"),
     ("runs.provenance.identity", "retired.identities", "differences with_files_of"),
     ("sweeps.members", "sweeps.inputs", "DATA_KEYS data_key initial_entry"),
-    ("report.latex", "retired.records", "WIDTH=LATEX_WIDTH"),
+    ("report.latex", "retired.records", "WIDTH"),
 )
 
 

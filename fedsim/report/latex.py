@@ -226,7 +226,8 @@ def _column_widths(table: PaperTable, index: int) -> tuple[float, float]:
     least = max(_longest_word(name), _longest_word(above) / max(1, list(table.above.values()).count(above)), 2.0)
     wide = min(_LABEL, max(least, min(_ems(name), _HEADING if index else _LABEL), *map(_cell_ems, cells)))
     if index < table.keys:
-        parts = [_HEADING, *(_longest_word(cell.text) for cell in cells)]
+        parts = [_HEADING, _ems(table.setting) if name.endswith(table.setting) else 0.0]
+        parts += [_longest_word(cell.text) for cell in cells]
     else:
         parts = [_cell_ems(part) for cell in cells for part in _parts(cell)]
     return wide, min(wide, max([least, *parts]))

@@ -73,7 +73,7 @@ class ResultsTable:
     _table: PaperTable
     _warnings: Sequence[str]
     _study: str
-    _paper: PaperTable
+    _paper: PaperTable | None = None
     """The table with headings in two levels."""
 
     @property
@@ -102,7 +102,7 @@ class ResultsTable:
         check_choice("format", format, FORMATS)
         table, stream = self._table, io.StringIO()
         if format == "latex":
-            return as_paper_latex([self._paper], self._warnings, self._study)
+            return as_paper_latex([self._paper or table], self._warnings, self._study)
         if format == "markdown":
             cells = [list(map(Cell, table.columns)), *table.sections[""]]
             rows = [[("**{}**" if mark else "{}").format(_markdown_text(text)) for text, mark in row] for row in cells]

@@ -19,7 +19,7 @@ from fedsim.runs.settings import find_setting
 
 _OLD_CLASSES = {f"{row.new}.{row.new_name}": f"{row.old}.{row.name}" for row in ROWS if row.name != row.new_name}
 
-LATEX_WIDTH = 118
+WIDTH = 118
 """Number of characters that fit across a page of a paper, 6.75 inches, in the size ``footnotesize``."""
 
 
