@@ -69,7 +69,7 @@ PARTS = (
 
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
-    "clipped", "full_size", "study", "tuned", "W4", "resnet_7x7", "vgg",
+    "clipped", "full_size", "study", "tuned", "W4", "resnet_bn", "resnet_7x7", "vgg",
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 

@@ -89,7 +89,7 @@ class _WithWinograd(_ChannelsLast):
         self._call = call
 
     @override
-    def _convolve(  # type: ignore[override]
+    def _convolve(
         self, function: Callable[..., Tensor], input: Tensor, weight: Tensor, *args: Any, **kwargs: Any
     ) -> Tensor:
         if function is torch.conv2d and (outputs := self._by_kernel(input, weight, *args, **kwargs)) is not None:

@@ -33,7 +33,8 @@ def convolve(images: Tensor, weight: Tensor, bias: Tensor | None, padding: Paddi
 
 def _suits_c(*tensors: Tensor | None) -> bool:
     """Return whether these are plain tensors, and nothing but autograd records or changes their operations."""
-    if torch.compiler.is_compiling() or torch.jit.is_tracing() or torch.is_autocast_enabled("cpu"):
+    is_traced = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+    if is_traced or torch.compiler.is_compiling() or torch.is_autocast_enabled("cpu"):
         return False
     if torch._C._are_functorch_transforms_active() or torch._C._len_torch_dispatch_stack():  # vmap, FLOP counts
         return False
@@ -43,7 +44,8 @@ def _suits_c(*tensors: Tensor | None) -> bool:
 def _is_plain(tensor: Tensor) -> bool:
     if type(tensor) not in (Tensor, nn.Parameter) or not torch._C._has_storage(tensor):
         return False
-    return tensor.is_cpu and tensor.dtype is torch.float32 and forward_ad.unpack_dual(tensor).tangent is None
+    tangent = forward_ad.unpack_dual(tensor).tangent  # type: ignore[no-untyped-call]
+    return tensor.is_cpu and tensor.dtype is torch.float32 and tangent is None
 
 
 class _Winograd(torch.autograd.Function):
