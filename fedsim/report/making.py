@@ -39,6 +39,7 @@ from fedsim.runs.grouping.listed_cases import cases_of_runs, listed_cases, relab
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.grouping.stored_study import Notice, StoredStudy
 from fedsim.runs.loading import Warn, print_warning
+from fedsim.runs.meanings import label_or_key
 
 __all__ = ["make_report"]
 
@@ -296,7 +297,8 @@ def _tuning_remarks(case: Case, report: Report) -> list[str]:
         return []
     if by == measure and target.metric in (column, column.replace("val_", "", 1)):
         return []
-    ranked = f"{WORDS[measure].word} to the target" if measure in COSTS else _CRITERIA["late"].format(target.metric)
+    metric, column = (label_or_key(each, target.labels) for each in (target.metric, column))
+    ranked = f"{WORDS[measure].word} to the target" if measure in COSTS else _CRITERIA["late"].format(metric)
     tuned = _CRITERIA[by].format(column)
     line = f"Note: hyperparameters were tuned for the {tuned}, but methods are ranked by the {ranked}."
     if measure in _CRITERIA:

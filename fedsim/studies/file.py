@@ -113,6 +113,8 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         method_layers=content.get("method_layers", {}),
         replaced_methods=content.get("replaced_methods", ()),
         has_own_base=has_own_base,
+        varied_by_base=content.get("varied_by_base", {}),
+        inherited_labels=list(content.get("inherited_labels", ())),
         budget=_shared_budget(budget, vary, scenarios),
         methods=methods,
         seeds=seeds,
@@ -193,6 +195,8 @@ def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(name, Mapping):  # with an included base, released studies rely on other rules
         varied = vary.keys() - old_vary.keys()
         _narrow_cases(base, content, old_vary, settings)
+        _merge_labels(base, content)
+        base["varied_by_base"] = old_vary
     _merge_methods(base, _mapping("methods", content.pop("methods", None)), varied)
     if "seeds" in base and isinstance(taken := _mapping("tuning", content.get("tuning")).get("seeds"), list):
         base["seeds"] = [each for each in _seeds("seeds", base["seeds"]) if each not in taken]
@@ -215,6 +219,13 @@ def _narrow_cases(base: dict[str, Any], content: dict[str, Any], vary: Grid, set
         for label in [label for label, each in scenarios.items() if each is None]:
             check_choice("scenarios: the label to leave out", label, base["scenarios"])
         content["scenarios"] = {key: each for key, each in (base["scenarios"] | scenarios).items() if each is not None}
+
+
+def _merge_labels(base: dict[str, Any], content: dict[str, Any]) -> None:
+    """Keep the labels of a base in a study that has a ``figure`` of its own."""
+    base["inherited_labels"] = labels = _figure(base.get("figure")).get("labels", {})
+    if labels and (figure := _figure(content.get("figure"))):
+        content["figure"] = figure | {"labels": labels | figure.get("labels", {})}
 
 
 def _merge_methods(base: dict[str, Any], changes: Mapping[str, Any], varied: Collection[str]) -> None:

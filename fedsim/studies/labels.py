@@ -19,8 +19,10 @@ def with_labels(groups: Groups, study: Study, warn: Warn) -> Groups:
         return groups
     varied, firsts = [key.lstrip("+") for key in study.vary], [runs[0] for runs in groups.values()]
     for key in labels:
-        if key not in varied and not any(run.has_metric(key) or run.setting(key) is not None for run in firsts):
-            known = [*varied, *(firsts[0].summary.get("metrics") or ())]
+        if key in varied or key in study.inherited_labels:
+            continue
+        if not any(run.has_metric(key) or run.setting(key) is not None for run in firsts):
+            known = [*varied, *study.settings, *(firsts[0].summary.get("metrics") or ())]
             warn(f"figure.labels: {key}: has no effect, as no run has this setting or metric, {suggest(key, known)}")
     return {
         name: [LabelledRun(run.path, run.config, run.manifest, run.finished, labels=labels) for run in runs]

@@ -132,6 +132,7 @@ class Plan:
         """The combinations of each grid without the keys that they do not use, by the name of the method."""
         self._name_unused_own()
         self._check_shared()
+        self._check_varied_by_base()
         self._leave_out_replaced()
         self._check_concurrency()
 
@@ -372,6 +373,18 @@ class Plan:
         if key in typed or (key in file and not is_dropped):
             return False
         return any(serves_replaced_method(self._studies[case], override, self.composer) for case in cases)
+
+    def _check_varied_by_base(self) -> None:
+        """Warn if a new ``vary`` leaves the setting that the base has varied at its default."""
+        for key, values in self.study.varied_by_base.items():
+            for method in self.methods:
+                case = self._studies[method.case]
+                if key not in {*self.study.vary, *case.settings, *case.budget, *method.own_keys}:
+                    self._warn_now(
+                        f"{key}: the base varies it, but this study leaves it at its default; give it one of "
+                        f"{list(values)} under settings"
+                    )
+                    break
 
     def _check_varied(self, key: str, values: Sequence[Any]) -> None:
         """Reject a value that changes no method, and name the methods that are the same for all values."""

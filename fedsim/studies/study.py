@@ -141,6 +141,10 @@ class Study:
     """The methods of the bases that the study leaves out or changes, as they are there."""
     has_own_base: bool = field(default=False, compare=False, repr=False)
     """Whether it has a base that is no included study."""
+    varied_by_base: Grid = field(default_factory=dict, compare=False, repr=False)
+    """The ``vary`` of such a base."""
+    inherited_labels: Sequence[str] = field(default=(), compare=False, repr=False)
+    """The keys that it labels. They may belong to methods that are left out."""
     has_default_tuning: bool = field(default=False, compare=False, repr=False)
     """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
     limitations: Sequence[Limitation] = field(default=(), compare=False)

@@ -167,3 +167,27 @@ def test_an_ablation_has_the_tuned_runs_and_its_files_need_no_base():
         again = fedsim.compare(f"runs/a/{name}.yaml", out="runs/a", jobs=1, trust=True)
         assert again.groups["Avg, A, cohort=2"][0].manifest == run.manifest
     del sys.modules["ablated"]
+
+
+@pytest.mark.parametrize(
+    ("more", "warns"),
+    [
+        ({}, False),
+        ({"vary": {"local.steps": [1, 2]}}, True),
+        ({"vary": {"local.steps": [1, 2]}, "settings": {"problem.dimension": 2}}, False),
+    ],
+)
+def test_a_new_vary_warns_if_the_old_setting_gets_its_default(more, warns):
+    plan = planned({"base": MAIN | {"vary": {"problem.dimension": [2, 3]}}} | more)
+    assert any(line.startswith("problem.dimension: the base varies it") for line in plan.printed) == warns
+
+
+@pytest.mark.slow
+def test_an_ablation_adds_labels_and_inherits_the_others_without_a_warning(capsys):
+    base = MAIN | {"figure": {"labels": {"strategy.buffer_size": "Buffer", "distance": "Error", "gap": "Error"}}}
+    own = {"vary": {"local.steps": [1, 2]}, "methods": {"Buff": None}, "figure": {"labels": {"local.steps": "Effort"}}}
+    fedsim.compare({"base": base} | own, out="more", jobs=1)
+    table = Path("more/report_table.tex").read_text()
+    assert "Effort" in table
+    assert "Error" in table
+    assert "figure.labels" not in capsys.readouterr().err
