@@ -160,6 +160,7 @@ def test_the_included_resnet_uses_it_in_steps_and_evaluations_but_not_in_predict
 
 UNCHANGED = {
     "own module": ({"model": Own}, True),
+    "maps of one pixel": ({"model": lambda: nn.Sequential(nn.AvgPool2d(8), Own())}, True),
     "few channels": ({"model": partial(Own, 48)}, False),
     "manual layers with a norm": ({"model": partial(sequence, nn.BatchNorm2d)}, True),
     "manual layers": ({"model": partial(sequence, nn.Identity)}, False),

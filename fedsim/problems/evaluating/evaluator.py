@@ -108,7 +108,8 @@ def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
             products.extend((each.numel() // len(each) * output.numel(), each.requires_grad) for each in weights)
         is_convolution = isinstance(layer, nn.Conv2d) and output.ndim == 4
         if is_convolution and is_plain_3x3(layer.kernel_size, layer.stride, layer.dilation, layer.groups):
-            convolutions.append(LayerShape(layer.out_channels, layer.in_channels, *output.shape[2:]))
+            (height, width), is_same_size = output.shape[2:], layer.padding in ("same", (1, 1))
+            convolutions.append(LayerShape(layer.out_channels, layer.in_channels, height, width, is_same_size))
 
     layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
     hooks = [each.register_forward_hook(record) for each in layers]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from math import ceil, prod
+from math import ceil
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -40,17 +40,21 @@ class LayerShape(NamedTuple):
     inputs: int
     height: int
     width: int
+    is_same_size: bool
+    """Whether the input has this size, too."""
 
     @property
     def multiplications(self) -> int:
         """Those of torch's convolution, for one example."""
-        return 9 * prod(self)
+        return 9 * self.outputs * self.inputs * self.height * self.width
 
     def gains(self, examples: int) -> bool:
         """Return whether the kernel computes the layer for a batch of this size."""
         channels, pixels = min(self.inputs, self.outputs), self.height * self.width
         if channels < FEWEST_CHANNELS:
             return False
+        if pixels == 1 and self.is_same_size:  # only the middle weight is multiplied
+            return examples > 1
         tiles = ceil(self.height / 4) * ceil(self.width / 4)
         needed_per_tile = 4 if channels >= MANY_CHANNELS else 8
         return examples * pixels >= FEWEST_PIXELS and pixels >= needed_per_tile * tiles
@@ -111,8 +115,7 @@ class _WithWinograd(_ChannelsLast):
             return None
         top, left = _pair({"valid": 0, "same": 1}[padding] if isinstance(padding, str) else padding)
         examples, channels, height, width = images.shape
-        shape = LayerShape(len(weight), channels, height + 2 * top - 2, width + 2 * left - 2)
-        uses_middle_only = height == width == top == left == 1
-        if shape.gains(examples) or (uses_middle_only and examples > 1):
+        shape = LayerShape(len(weight), channels, height + 2 * top - 2, width + 2 * left - 2, top == left == 1)
+        if shape.gains(examples):
             return self._call.convolve(images, weight, bias, (top, left))
         return None

@@ -49,6 +49,7 @@ def use_winograd(problem: Problem) -> None:
         has_setting = type(flat.call) is _ChannelsLastCall
         if has_setting or (type(flat.call) is ModuleCall and _is_included_resnet(own)):
             flat.call = WinogradCall(**vars(flat.call), convolve=convolve, converts_all=has_setting)
+            own.computed_by = own.computed_by.replace(" and not the kernel", "")
 
 
 def convolution_traits(problem: Problem) -> dict[str, bool]:
@@ -87,7 +88,7 @@ def _remark(problem: Supervised, strategy: Strategy) -> str:
     if not taken:
         return ""
     if isinstance(gradients.flat.call, WinogradCall):
-        return "autograd computes wide 3x3 convolutions by Winograd's algorithm, in C"
+        return "the kernel computes wide 3x3 convolutions by Winograd's algorithm"
     has_script = any(isinstance(part, torch.jit.ScriptModule) for part in gradients.flat.module.modules())
     stays_manual = gradients.manual is not None and not gradients.normalises
     if type(gradients.flat.call) is not ModuleCall or has_script or stays_manual:
