@@ -556,6 +556,8 @@ _TENTH = (
     ("runs.provenance.identity", "retired.identities", "differences with_files_of"),
     ("sweeps.members", "sweeps.inputs", "DATA_KEYS data_key initial_entry"),
     ("report.latex", "retired.records", "WIDTH"),
+    ("studies.file", "studies.sections", "ELSEWHERE IMPORT_KEYS"),
+    ("studies.file", "studies.study", "STUDY_KEYS Grid"),
 )
 
 

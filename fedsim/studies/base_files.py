@@ -12,7 +12,7 @@ from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 from fedsim.core.checks import check_path, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import print_warning
-from fedsim.studies.file import check_base
+from fedsim.studies.base_merge import check_base
 
 
 def own_file(path: Path) -> Path | None:

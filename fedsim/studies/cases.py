@@ -13,7 +13,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import values_text
 from fedsim.runs.grouping.cases import Case
-from fedsim.studies.file import LIMITS, _budget
+from fedsim.studies.sections import LIMITS, _budget
 from fedsim.studies.study import Method, Scenario, Study
 
 

@@ -17,7 +17,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_users
 from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.runs import print_warning
-from fedsim.studies.file import IMPORT_KEYS
+from fedsim.studies.sections import IMPORT_KEYS
 from fedsim.studies.trust import REMEDY
 
 CLASSES, PYTHON_PATH = IMPORT_KEYS

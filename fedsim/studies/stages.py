@@ -21,7 +21,6 @@ from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.cases import cases_of
 from fedsim.studies.chosen_file import chosen_text
 from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
-from fedsim.studies.file import LIMITS
 from fedsim.studies.given_file import GivenStudy
 from fedsim.studies.labels import with_labels
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
@@ -29,6 +28,7 @@ from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.planner import Planner, chosen_values, final_runs
 from fedsim.studies.result import FINAL, TUNING, StudyResult
 from fedsim.studies.run_cache import RunCache
+from fedsim.studies.sections import LIMITS
 from fedsim.studies.stage_runs import Launcher as Launcher
 from fedsim.studies.stage_runs import StageRuns
 from fedsim.studies.study import Study, in_fold

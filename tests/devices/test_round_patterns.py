@@ -116,7 +116,9 @@ def test_clients_without_time_offline_stay_online():
 
 
 def test_rounds_are_not_taken_for_seconds():
-    prepared(Markov(1, 1, "round"), step=1e8)
+    assert prepared(Markov(1, 1, "round"), step=1e8).slotted
+    with pytest.raises(fedsim.ConfigError, match="slot=1"):
+        prepared(Markov(1, 1, 1), step=1e8)
 
 
 @pytest.mark.parametrize(
