@@ -50,6 +50,7 @@ SETTINGS = {
     "async_diloco": "rounds=70 optimizer.eps=1 server.momentum=0.3 strategy.server_lr=0.5 server.window=1",
     # With equal speeds, the moment of joining decides for good whose updates are discounted.
     **dict.fromkeys(("fedasync", "fedbuff"), "strategy.staleness=constant"),
+    "dpsgd": "local.steps=1 rounds=70",
     "fedat": "rounds=60",
     "fedadmm": "strategy.rho=0.3",
     "fedamd": "strategy.period=2 rounds=60",
@@ -65,7 +66,8 @@ def settings_of(name):
     """The overrides of a method, with sample weights if it has them."""
     words = [f"strategy={name}", *SETTINGS.get(name, "").split()]
     is_uniform = name in ("dylu", "async_diloco", "fedasync", "fedpe", "fedpg")
-    if is_uniform:
+    has_peers = name in ("dfedavg", "dfedavgm", "dfedsam", "dfedsam_mgs", "dpsgd", "single_merge")
+    if is_uniform or has_peers:
         return words
     return [*words, "strategy.weighting=samples"]
 
