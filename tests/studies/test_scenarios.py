@@ -92,11 +92,14 @@ def test_each_case_is_tuned_by_itself_and_a_stopped_study_continues(
     assert {path.stem for path in Path("runs/study").glob("*.png")} == {
         "report", "report_ratios", "report_cost", "report_vary",
     }  # fmt: skip
+    assert fedsim.report.make_report("runs/study").tables == result.report.tables
 
     monkeypatch.setattr(StudyResult, "write", lambda *_: None)
-    assert fedsim.compare("runs/study/chosen.yaml", out="runs/study").table.final.equals(result.table.final)
+    untuned = fedsim.compare("runs/study/chosen.yaml", out="runs/study")
+    assert untuned.table.final.equals(result.table.final)
     assert len(started) == 10
-    assert fedsim.report.make_report("runs/study").tables == result.report.tables
+    assert fedsim.report.make_report("runs/study").tables == untuned.report.tables  # without notes on the tuning
+    assert [each.rows for each in untuned.report.tables] == [each.rows for each in result.report.tables]
 
 
 def test_a_method_precedes_the_varied_value_which_precedes_scenario_and_study() -> None:
