@@ -560,6 +560,8 @@ _TENTH = (
     ("studies.file", "studies.study", "STUDY_KEYS Grid"),
 )
 
+_ELEVENTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -595,6 +597,7 @@ ROWS = (
     *_rows("ad4efa57", False, _EIGHTH),
     *_rows("901774b2", False, _NINTH),
     *_rows("aca804af", False, _TENTH),
+    *_rows("0e25908a", False, _ELEVENTH),
 )
 """The table, the oldest release first."""
 

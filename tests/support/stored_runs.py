@@ -63,7 +63,7 @@ from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
-from support import carrying_method, corrected_method, given_method, own_method, text_tasks
+from support import carrying_method, corrected_method, given_method, own_method, own_training, text_tasks
 from support.releases import ARCHIVE, pack
 
 SIZE = "clients=6 rounds=6"
@@ -140,6 +140,17 @@ COMMANDS = {
     "problem.metrics=[accuracy,precision]",
     "batch_norm": f"{TABLE} cohort=3 model.batch_norm=true",
     "konect": f"{QUADRATIC} strategy=dfedavg topology=file topology.path=out.ring",
+    "small_world": f"{QUADRATIC} strategy=dfedavg topology=watts_strogatz",
+    "random_graph": f"{QUADRATIC} strategy=dpsgd topology=erdos_renyi topology.p=0.6",
+    "markov_rounds": f"{QUADRATIC} strategy=fedau availability=markov availability.slot=round "
+    "availability.online_time=2 availability.offline_time=[2,2,2,4,4,4]",
+    "turns": f"{QUADRATIC} cohort=2 availability=cyclic availability.slot=round availability.groups=2 "
+    "availability.online_time=2",
+    "server_schedule": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=afa_cd strategy.schedule_server_lr=true "
+    "schedule=exponential schedule.factor=0.8",
+    "overlap": f"{TABLE} cohort=3 problem.metrics=[accuracy,dice,iou]",
+    "squared_error": f"{SITES} problem=regression data.label=amount model.hidden=3 local.lr=0.01 "
+    "problem.metrics=[mse,rmse]",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
@@ -245,6 +256,9 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
     "python_short": lambda: {"strategy": FedAvg(carrying_method.Short(steps=4))},
     "python_rho": lambda: {"strategy": carrying_method.RisingRho()},
     "python_windows": lambda: {"strategy": FedAvg(), "problem": fedsim.Regression(windows(), Mlp(3), Iid())},
+    "python_step": lambda: {"strategy": FedAvg(), "problem": own_training.with_step()},
+    "python_binary": lambda: {"strategy": FedAvg(), "problem": own_training.with_binary_loss()},
+    "python_winograd": lambda: {"strategy": FedAvg(fedsim.LocalSGD(steps=2)), "problem": own_training.with_winograd()},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
