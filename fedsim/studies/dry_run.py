@@ -11,7 +11,7 @@ from fedsim.runs import print_warning
 from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.listing.best_so_far import best_so_far, legend
 from fedsim.runs.listing.plan_table import plan_table, undecided_runs
-from fedsim.runs.pause_marks import PAUSED, pause_status
+from fedsim.runs.pause_marks import PAUSED
 from fedsim.runs.status import DONE, WAITING, statuses_of
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.jobs import conflict_text, job_versions, other_versions
@@ -20,9 +20,9 @@ from fedsim.studies.plan import Plan
 from fedsim.studies.run_cache import DryCache, trial_key
 from fedsim.studies.stage_runs import Launcher, StageRuns
 from fedsim.studies.stages import Stages
-from fedsim.sweeps.checks import RunChecks, print_alike_once
+from fedsim.sweeps.checks import print_alike_once
 from fedsim.sweeps.forecast import CONTINUE, REUSE, START, Forecast, Intent, after_edits, intent_of, unused_folder
-from fedsim.sweeps.members import Action, MemberRunner
+from fedsim.sweeps.members import MemberRunner
 
 __all__: list[str] = []
 
@@ -65,7 +65,7 @@ def _intents(
     """Yield the intent for each run of a stage, by the checks of its launcher."""
     on_cluster, runs = isinstance(stages.launch, ClusterLaunch), stage.placed()
     runner = MemberRunner(stages.allow_changes or on_cluster, offers_redo=False)
-    checks, doubts, longer = RunChecks(), list[str](), set()
+    doubts, longer = list[str](), set()
     if not on_cluster:
         paths = {path.name: path for path in runs}
         longer = {run.name for run, _ in shorter_runs([*runs.values()], paths, stage.folder)}
@@ -81,9 +81,7 @@ def _intents(
             yield path, Intent(REUSE, "pruned", DONE)
         else:
             assembly = Assembly({**run.config, "out": None}, run.choices)
-            action = checks.action_for(assembly, location, runner, doubts.append, whole=False)
-            if on_cluster and action is Action.RESUME and not pause_status(location):  # no node has its checkpoint
-                action = Action.REPLACE
+            action = cache.inputs.action_for(assembly, location, runner, doubts.append, whole=False)
             yield path, intent_of(action, statuses[location], run.config["overwrite"])
     print_alike_once(doubts)
 

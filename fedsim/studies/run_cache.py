@@ -23,12 +23,13 @@ from fedsim.runs.provenance.identity import config_sha256
 from fedsim.runs.provenance.ingredients import Change, Difference, Identity, Ingredients, State, warn_of_values
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places
-from fedsim.runs.provenance.stored_files import code_versions, file_hashes, stored_files, strategy_hashes
+from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, file_hashes, stored_files, strategy_hashes
 from fedsim.runs.storage.recompute import home
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING
+from fedsim.sweeps.checks import RunChecks
 from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import DATA_KEYS, Inputs, Planned
+from fedsim.sweeps.inputs import DATA_KEYS, Planned
 from fedsim.sweeps.naming import existing_names, member_key
 from fedsim.sweeps.outdated import (
     OUTDATED,
@@ -83,7 +84,7 @@ class _Successor(Ingredients):
         has_its_data: whether a planned run has the stored run's data.
     """
 
-    def __init__(self, stored: Run, planned: Sequence[Planned]) -> None:
+    def __init__(self, stored: Run, planned: Sequence[Planned], code: dict[str, CodeVersion]) -> None:
         self.has_its_data = loaded_sha256(stored.manifest) in {
             None,
             *(loaded_sha256(each.identity) for each in planned),
@@ -96,8 +97,7 @@ class _Successor(Ingredients):
         self._reader = readers.get(data_path)
         paths = {key: path for key, _, path in stored_files(stored)}
         super().__init__(stored.config, {"data_path": data_path, "files": paths})
-        for each in planned:
-            self.code |= each.code
+        self.code = code
         for key, sha256 in file_hashes(stored.manifest).items():
             hashes = {each.identity["files"].get(key): each.files[key] for each in planned if key in each.files}
             if any(sha256 in each.files.values() for each in planned):
@@ -144,9 +144,10 @@ class RunCache:
     """
 
     def __init__(self, plan: Plan, folder: Path, allow_changes: bool) -> None:
-        self.inputs = Inputs()
+        self.inputs = RunChecks()  # a dry run checks its runs with the same hashes of the data
         distinct = {id(self.inputs.of(run.config, run.choices)): run for run in _sample_of(plan)}
         self._planned = [self.inputs.planned(run.config, run.choices) for run in distinct.values()]
+        self._code = {name: version for each in self._planned for name, version in each.code.items()}
         self.inputs.forget_data()
         self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
         self._named_values: set[str] = set()
@@ -184,13 +185,11 @@ class RunCache:
 
     def _replaced_inputs(self, stored: Run) -> list[str]:
         """Return those of a stored run. A file that is gone may be that of a method which the study no longer has."""
-        difference = Difference(stored, _Successor(stored, self._planned))
-        states = difference.code | difference.files
-        return [name for name in difference.inputs() if states.get(name) is not State.GONE]
+        return Difference(stored, _Successor(stored, self._planned, self._code)).inputs(with_gone=False)
 
     def _has_present_inputs(self, stored: Run) -> bool:
         """Return whether the study has every input of a stored run."""
-        successor = _Successor(stored, self._planned)
+        successor = _Successor(stored, self._planned, self._code)
         difference = Difference(stored, successor)
         lacks_definitions = any(is_given(name) for name, state in difference.code.items() if state is State.UNKNOWN)
         return successor.has_its_data and not (difference.edits or difference.files or lacks_definitions)
@@ -259,11 +258,13 @@ class RunCache:
             alike = by_settings.get((folder, _settings_key(run.config, run.choices)), [])
             if (name := older.get(member_key(run.config, run.choices))) and self._is_taken(folder / name):
                 alike = [folder / name, *alike]
-            changes = {path: self._changes(run, path) for path in alike if self._has_places_of(run, path)}
-            if same := [path for path, names in changes.items() if not names]:
+            candidates = [path for path in dict.fromkeys(alike) if self._has_places_of(run, path)]
+            compared = {path: self.difference(run, self._stored[path]) for path in candidates if path in self._stored}
+            changes = {path: each.inputs() for path, each in compared.items()}
+            if same := [path for path in candidates if not changes.get(path)]:
                 paths.append(home(same[0]))
-                if same[0] in self._stored and not self._rerun:
-                    values |= self.difference(run, self._stored[same[0]]).values
+                if same[0] in compared and not self._rerun:
+                    values |= compared[same[0]].values
                 continue
             # A run whose inputs are all present ones belongs to another scenario.
             old = {path: names for path, names in changes.items() if not self._has_present_inputs(self._stored[path])}
@@ -278,10 +279,6 @@ class RunCache:
             self._exchange(outdated)
         warn_of_values(values, self._named_values, warn)
         return paths
-
-    def _changes(self, run: PlannedRun, path: Path) -> list[str]:
-        stored = self._stored.get(path)
-        return [] if stored is None else self.difference(run, stored).inputs()
 
     def _has_places_of(self, run: PlannedRun, path: Path) -> bool:
         """Return whether a stored run has read each input of a planned one at the same place, or the same content."""

@@ -64,6 +64,8 @@ def test_a_source_file_that_is_gone_has_changed(place, text, present, expected):
 def test_a_named_file_that_is_gone_has_changed():
     run = Run(None, {}, {"traces": {"compute.path": "1"}, "files": {"compute.path": "speeds.csv"}})
     assert Difference(run, Ingredients({}, {})).edits == ["speeds.csv"]
+    gone = Difference(run, Ingredients({}, {"data_depends_on_seed": True}))
+    assert (gone.inputs(), gone.inputs(with_gone=False)) == (["speeds.csv"], [])
     moved = {"traces": {"compute.path": "1"}, "files": {"compute.path": "other.csv"}}
     assert Difference(run, Ingredients({}, moved)).edits == []
 

@@ -7,12 +7,14 @@ import signal
 import sys
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from support.stored_runs import stopped_command
 
 import fedsim
 from fedsim.cli.main import main
+from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
 from fedsim.studies import StudyResult
 from fedsim.studies.launch import Launch
@@ -98,6 +100,20 @@ def test_a_study_continues_repeats_and_takes_back_what_its_dry_run_has_said():
     assert foreseen_and_made(STUDY)[0] == {"repeat: another version of dry_method.py": 1, "reuse: complete": 1}
     write_method(1)
     assert foreseen_and_made(STUDY)[0] == {"reuse: complete": 2}
+
+
+@pytest.mark.slow
+def test_the_stages_do_not_load_the_data_again():
+    study = STUDY | {"seeds": [0, 1, 2], "methods": {"Plain": {"grid": {"local.lr": [0.01, 0.1]}}}}
+
+    def loads_and_actions():
+        with mock.patch.object(Assembly, "prepare", autospec=True, side_effect=Assembly.prepare) as prepare:
+            forecast = fedsim.compare(study, out=OUT, dry_run=True)
+        return prepare.call_count, [each.action for each in forecast.runs.values()]
+
+    loads, _ = loads_and_actions()
+    made_by(study, stop_at=5)
+    assert loads_and_actions() == (loads, [*["reuse"] * 4, "continue"])
 
 
 @pytest.mark.slow

@@ -207,13 +207,14 @@ class Difference:
         """The names of the code and the files that have changed."""
         return _changed(self.code | self.files)
 
-    def inputs(self) -> list[str]:
+    def inputs(self, with_gone: bool = True) -> list[str]:
         """Return the :attr:`edits`, and the data if they have changed. A study repeats a run if there are any."""
-        names = self.edits
+        states = self.code | self.files
+        names = [name for name in _changed(states) if with_gone or states[name] is not State.GONE]
         if self.has_other_data:
             if path := self._new.identity.get("data_path"):
                 names.append(f"{THE_DATA} in {path}")
-            elif not names:  # otherwise they come from the code that is named
+            elif not self.edits:  # otherwise they come from the changed code
                 names.append(THE_DATA)
         return names
 
