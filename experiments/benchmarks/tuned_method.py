@@ -8,11 +8,14 @@ from typing import Any
 from torch import Tensor
 
 import fedsim
-from experiments.benchmarks.tuned_programs import MOMENTUM
 
 
 class WithMomentum(fedsim.Synchronous):
     """FedAvg with momentum at the server."""
+
+    def __init__(self, local: fedsim.LocalSGD | None = None, momentum: float = 0.0) -> None:
+        super().__init__(local)
+        self.momentum = momentum
 
     def start(self, fed: fedsim.Federation) -> None:
         """Begin without velocity."""
@@ -21,5 +24,5 @@ class WithMomentum(fedsim.Synchronous):
 
     def aggregate(self, fed: fedsim.Federation, replies: Sequence[fedsim.Reply]) -> Tensor:
         """Return the next global model."""
-        self.velocity = MOMENTUM * self.velocity + sum(each["delta"] for each in replies) / len(replies)
+        self.velocity = self.momentum * self.velocity + sum(each["delta"] for each in replies) / len(replies)
         return fed.model + self.velocity

@@ -95,8 +95,11 @@ def study(norm: str, rounds: int, folder: Path) -> None:
         "partition": "iid", "clients": CLIENTS, "cohort": COHORT, "local.steps": STEPS, "local.batch_size": BATCH,
         "eval_every": EVAL_EVERY,
     }  # fmt: skip
-    strategies = {"FedAvg": "fedavg", "Ours": WithMomentum}
-    methods = {name: {"strategy": each, "grid": {"local.lr": RATES}} for name, each in strategies.items()}
+    grid = {"local.lr": RATES}
+    methods = {
+        "FedAvg": {"strategy": "fedavg", "grid": grid},
+        "Ours": {"strategy": WithMomentum, "strategy.momentum": MOMENTUM, "grid": grid},
+    }
     plan = {"settings": settings, "budget": {"rounds": rounds}, "tuning": {"prune": True}, "methods": methods}
     print(fedsim.compare(plan | {"seeds": list(range(SEEDS))}, out=folder / "study", overwrite=True).chosen)
 
