@@ -9,6 +9,8 @@ PIP = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-comp
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x '.-packages/.*/tests?/' \
 	$(VENV)/lib/python3*/site-packages fedsim strategies || true
 PYTEST = $(BIN)/python -m pytest -n 2
+# Files or folders: the tests to run, or the source to mutate. A variable T of the shell does not count.
+T =
 RUNS ?= runs/methods
 DOCS ?= build/docs
 QUICK = tests/core tests/aggregation tests/configuration tests/simulation \
@@ -79,8 +81,8 @@ slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the
 slow-brief: setup  ## one case of each slow test, without the long ones and the sampled matrices
 	$(PYTEST) --dist loadgroup --brief
 
-mutants: setup $(VENV)/mutation-tool  ## plant faults, and count those that `make test` catches; SEED, SIZE, LIMIT, JOBS
-	PYTHONPATH=$(VENV)/mutation-tool $(BIN)/python -m experiments.mutants $(if $(SEED),--seed $(SEED)) \
+mutants: setup $(VENV)/mutation-tool  ## plant faults, and count those that `make test` catches; T, SEED, SIZE, LIMIT, JOBS
+	PYTHONPATH=$(VENV)/mutation-tool $(BIN)/python -m experiments.mutants $(T) $(if $(SEED),--seed $(SEED)) \
 		$(if $(SIZE),--size $(SIZE)) $(if $(LIMIT),--limit $(LIMIT)) $(if $(JOBS),--jobs $(JOBS))
 
 lint: setup  ## ruff on all code, mypy on the source, and import-linter

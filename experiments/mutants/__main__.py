@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.mutants import reach
-from experiments.mutants.areas import AREAS, FILES
+from experiments.mutants.areas import files_by_area
 
 VERDICTS = ("caught", "survived", "undecided")
 
@@ -26,32 +26,35 @@ TRY_ALL = "import sys; from experiments.mutants.trial import try_all; try_all(*s
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("paths", nargs="*", help="source files or folders; default: those in areas.py")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--size", type=int, default=210, help="number of mutants")
     parser.add_argument("--limit", type=float, default=60, help="seconds of tests for each mutant")
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
-    folder = Path("build/mutants", _hash_of_tree()).resolve()
+    areas = files_by_area(options.paths)
+    files = [file for of_area in areas.values() for file in of_area]
+    folder = Path("build/mutants", _hash_of_tree(files)).resolve()
     (folder / "results").mkdir(parents=True, exist_ok=True)
     sample = folder / f"sample-{options.seed}-{options.size}.json"
     if not sample.exists():
         from experiments.mutants.sample import draw
 
-        sample.write_text(json.dumps(draw(options.seed, options.size)))
+        sample.write_text(json.dumps(draw(areas, options.seed, options.size)))
     _use_startup(folder)
     try:
-        _record_reach(folder / "reach", options.jobs)
+        _record_reach(folder / "reach", files, options.jobs)
         _try_mutants(folder, sample, options.jobs, options.limit)
     except KeyboardInterrupt:
         print("\nStopped. The same command continues.")
     _report(folder, json.loads(sample.read_text()))
-    if folder.name != _hash_of_tree():
+    if folder.name != _hash_of_tree(files):
         sys.exit(f"The code or the tests were edited meanwhile, so these numbers may be wrong; delete {folder}")
 
 
-def _hash_of_tree() -> str:
+def _hash_of_tree(mutated: list[str]) -> str:
     paths = sorted(path for folder in ("fedsim", "strategies", "tests") for path in Path(folder).rglob("*.py"))
-    return hashlib.sha256(b"".join(map(Path.read_bytes, paths))).hexdigest()[:12]
+    return hashlib.sha256(repr(mutated).encode() + b"".join(map(Path.read_bytes, paths))).hexdigest()[:12]
 
 
 def _use_startup(folder: Path) -> None:
@@ -60,12 +63,14 @@ def _use_startup(folder: Path) -> None:
     os.environ["PYTHONPATH"] = str(folder / "site-packages")
 
 
-def _record_reach(folder: Path, jobs: int) -> None:
+def _record_reach(folder: Path, files: list[str], jobs: int) -> None:
     if (folder / "complete").exists():
         return
     print("Running all tests once, to record which statements each one reaches", flush=True)
     folder.mkdir(exist_ok=True)
-    code = {str(Path(file).resolve()): reach.with_probes(file) for file in FILES}
+    (folder / "files.json").write_text(json.dumps(files))
+    first = reach.first_probes(files)
+    code = {str(Path(file).resolve()): reach.with_probes(file, first[file]) for file in files}
     (folder / "code").write_bytes(marshal.dumps(code))
     command = [sys.executable, "-m", "pytest", "-p", reach.__name__, "-m", "not slow and not repeats"]
     environment = os.environ | {"REPLACED_CODE": str(folder)}
@@ -93,7 +98,7 @@ def _report(folder: Path, mutants: list[dict[str, Any]]) -> None:
         if result["verdict"] != "caught":
             _print_mutant(mutant, result)
     print(f"\n{'':12}", *(f"{verdict:>10}" for verdict in VERDICTS))
-    for area in (*AREAS, "all"):
+    for area in (*dict.fromkeys(mutant["area"] for mutant in mutants), "all"):
         print(f"{area:12}", *(f"{counts[area, verdict]:10}" for verdict in VERDICTS))
     if tried := sum(counts["all", verdict] for verdict in VERDICTS):
         print(f"`make test` catches at least {counts['all', 'caught'] / tried:.0%} of {tried} mutants")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 AREAS = {
     "tuning": {
         "fedsim/studies": "longer search stages tuning tuning_seeds",
@@ -41,8 +44,20 @@ AREAS = {
 }
 
 
-def files_of(area: str) -> list[str]:
+def _files_of(area: str) -> list[str]:
     return [f"{folder}/{name}.py" for folder, names in AREAS[area].items() for name in names.split()]
 
 
-FILES = [file for area in AREAS for file in files_of(area)]
+def files_by_area(paths: list[str]) -> dict[str, list[str]]:
+    """Return the Python files in ``paths`` as one area; without paths, those of ``AREAS``."""
+    if not paths:
+        return {area: _files_of(area) for area in AREAS}
+    return {"given paths": sorted({file for path in paths for file in _source_files(path)})}
+
+
+def _source_files(given: str) -> list[str]:
+    path = Path(os.path.relpath(given))
+    files = [str(each) for each in (path, *path.rglob("*")) if each.suffix == ".py" and each.is_file()]
+    if not files or not any(map(path.is_relative_to, ("fedsim", "strategies"))):
+        raise SystemExit(f"{given}: must be a Python file or a package in fedsim/ or strategies/")
+    return files

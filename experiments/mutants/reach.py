@@ -19,17 +19,20 @@ from typing import Any
 import numpy as np
 import pytest
 
-from experiments.mutants.areas import FILES
-
 LINES = 2000
 """Bytes for each file: more than it has lines."""
 
 
-def position(file: str, line: int) -> int:
-    return FILES.index(file) * LINES + line
+def first_probes(files: list[str]) -> dict[str, int]:
+    """Return the position of each file's bytes. The probe of a statement is at this position plus its line."""
+    return {file: number * LINES for number, file in enumerate(files)}
 
 
-def with_probes(file: str) -> CodeType:
+def read_files(folder: Path) -> list[str]:
+    return json.loads((folder / "files.json").read_text())
+
+
+def with_probes(file: str, first: int) -> CodeType:
     """Compile a file with a probe before each statement of its functions."""
     tree = ast.parse(Path(file).read_text())
     for node in list(ast.walk(tree)):
@@ -38,12 +41,12 @@ def with_probes(file: str) -> CodeType:
         for field in ("body", "orelse", "finalbody"):
             block = getattr(node, field, None)
             if isinstance(block, list):
-                block[:] = [each for statement in block for each in _probed(file, statement)]
+                block[:] = [each for statement in block for each in _probed(first, statement)]
     return compile(tree, str(Path(file).resolve()), "exec", dont_inherit=True)
 
 
-def _probed(file: str, statement: ast.stmt) -> list[ast.stmt]:
-    probe = ast.parse(f"__reached__[{position(file, statement.lineno)}] = 1").body[0]
+def _probed(first: int, statement: ast.stmt) -> list[ast.stmt]:
+    probe = ast.parse(f"__reached__[{first + statement.lineno}] = 1").body[0]
     for node in ast.walk(probe):
         ast.copy_location(node, statement)
     if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant):  # a docstring stays first
@@ -117,7 +120,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Give each of pytest's processes its own probes, before it imports fedsim."""
     folder = Path(os.environ["REPLACED_CODE"])
     probes = folder / f"{os.getpid()}.probes"
-    probes.write_bytes(bytes(len(FILES) * LINES))
+    probes.write_bytes(bytes(len(read_files(folder)) * LINES))
     os.environ["PROBES_FILE"] = str(probes)
     sys.modules["sitecustomize"].share_probes(str(probes))
     early_config.pluginmanager.register(Recorder(folder))

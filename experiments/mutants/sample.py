@@ -14,20 +14,18 @@ from typing import Any
 from mutmut.configuration import config
 from mutmut.mutation.file_mutation import create_mutations
 
-from experiments.mutants.areas import AREAS, files_of
-
 MESSAGE_CALLS = {"warn", "_warn", "warn_once", "warning", "print_warning", "announce", "info", "debug"}
 
 HIDDEN = "# decorator: "
 """mutmut skips decorated functions, such as properties. It gets their decorators as comments."""
 
 
-def draw(seed: int, size: int) -> list[dict[str, Any]]:
+def draw(areas: dict[str, list[str]], seed: int, size: int) -> list[dict[str, Any]]:
     with contextlib.chdir(Path(__file__).parent):
         config()  # reads setup.cfg
     by_area = []
-    for area in AREAS:
-        mutations = [(area, file, *each) for file in files_of(area) for each in _mutations(file)]
+    for area, files in areas.items():
+        mutations = [(area, file, *each) for file in files for each in _mutations(file)]
         random.Random(seed).shuffle(mutations)
         by_area.append(mutations)
     in_turn = itertools.chain.from_iterable(zip(*by_area, strict=False))

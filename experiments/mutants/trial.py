@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from experiments.mutants.reach import position, read_tests
+from experiments.mutants.reach import first_probes, read_files, read_tests
 
 LIBRARIES = ("torch", "pandas", "pyarrow.parquet", "scipy.stats", "matplotlib.figure", "hydra", "hypothesis")
 
@@ -32,20 +32,21 @@ def try_all(folder: str, sample: str, job: str, jobs: str, limit: str) -> None:
     tests = [test for test in read_tests(Path(folder, "reach")) if not test["failed"]]
     for test in tests:
         test["reached"] = set(test["reached"])
+    first = first_probes(read_files(Path(folder, "reach")))
     for mutant in json.loads(Path(sample).read_text())[int(job) :: int(jobs)]:
         path = Path(folder, "results", f"{mutant['name']}.json")
         result = {"verdict": "undecided", "passed": 0}
         if path.exists():
             result = json.loads(path.read_text())
         if result["verdict"] == "undecided" and "test" not in result:
-            result = _judge(mutant, _nearest_first(mutant, tests), result["passed"], float(limit))
+            reaching = _nearest_first(Path(mutant["file"]), first[mutant["file"]] + mutant["line"], tests)
+            result = _judge(mutant, reaching, result["passed"], float(limit))
             path.write_text(json.dumps(result))
             print(f"{result['verdict']:10}{mutant['name']}", flush=True)
 
 
-def _nearest_first(mutant: dict[str, Any], tests: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the tests that reach the mutant. Cheap ones come first, and those that are named after its file."""
-    probe, file = position(mutant["file"], mutant["line"]), Path(mutant["file"])
+def _nearest_first(file: Path, probe: int, tests: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the tests that reach a probe. Cheap ones come first, and those that are named after its file."""
     reaching = sorted((test for test in tests if probe in test["reached"]), key=lambda test: test["seconds"])
     cases: collections.Counter[str] = collections.Counter()
 
