@@ -15,6 +15,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from fedsim.core.errors import warn_once
+from fedsim.core.import_record import TEXTS
 from fedsim.core.process.memory import RARE_COLLECTION, return_freed_memory
 from fedsim.core.process.signals import SIGNALS
 from fedsim.core.repeats import shown_texts
@@ -38,6 +39,9 @@ LOCAL_RAY = {
 
 KEEP_CLUSTER = pytest.StashKey[bool]()
 """Whether the next test needs the cluster, too."""
+
+HIDDEN_TEXTS: dict[str, tuple[str, bytes]] = {}
+"""The entries of ``TEXTS`` for the test files that are not running."""
 
 FINISHED = itertools.count(1)
 """Counts the tests of this process."""
@@ -92,6 +96,8 @@ def pytest_collection() -> Generator[None, Any, Any]:
 
 @pytest.hookimpl(tryfirst=True)  # before the tests are selected and grouped by their marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for file in {item.getparent(pytest.Module) for item in items}:
+        _hide(file)
     for item in items:
         # The tests that need Ray run in one suite and one process, one after the other, so that they share a cluster.
         if needs_cluster(item) and not item.get_closest_marker("oracle"):
@@ -107,6 +113,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("brief"):
         items[:] = _brief([item for item in items if item.get_closest_marker("slow")])
     items.sort(key=lambda item: (item.path.name not in FIRST, not needs_cluster(item)))
+
+
+def _hide(file: pytest.Module) -> None:
+    """Make a test file look as if it was never imported. fedsim would scan all of them as the user's modules."""
+    sys.modules.pop(file.obj.__name__, None)
+    if entry := TEXTS.pop(str(file.path), None):
+        HIDDEN_TEXTS[str(file.path)] = entry
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Function) -> Generator[None, Any, Any]:
+    """While a test and its fixtures run, its own file is one of the user's modules."""
+    file = item.getparent(pytest.Module)
+    sys.modules[file.obj.__name__] = file.obj
+    if entry := HIDDEN_TEXTS.pop(str(file.path), None):
+        TEXTS[str(file.path)] = entry
+    try:
+        return (yield)
+    finally:
+        _hide(file)
 
 
 @pytest.hookimpl(tryfirst=True)  # before fixtures end
