@@ -23,7 +23,8 @@ CHECK_PYTHON = -c 'import platform, sys; version = tuple(sys.version_info[:2]); 
 	else "this Python is for Intel Macs, for which torch has no wheels" \
 	if (sys.platform, platform.machine()) == ("darwin", "x86_64") else 0)'
 
-.PHONY: help install setup run quick test repeats slow slow-brief mutants lint format docs board bench bench-short clean
+.PHONY: help install setup run test check slow check-rest repeats slow-brief quick mutants lint format docs board \
+	bench bench-short clean
 
 help:  ## show this text
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 14
@@ -66,22 +67,29 @@ $(VENV)/mutation-tool: | $(VENV)/.installed
 run: install  ## nine methods with stragglers and non-IID data, ten seeds each; then verdict, table and figure
 	$(BIN)/fedsim compare experiments/methods/study.yaml out=$(RUNS) overwrite=true
 
-quick: setup  ## the tests of the simulator's core and invariants, in about a minute
-	$(PYTEST) --dist worksteal -m "not slow and not repeats" $(QUICK)
+test: setup  ## the tests for every day: one of each feature, and a sample of each large matrix; T=PATHS
+	$(PYTEST) --dist worksteal -m "not slow and not repeats" $(T)
 
-test: setup  ## the default tests: one of each feature, and a sample of each large matrix
-	$(PYTEST) --dist worksteal -m "not slow and not repeats"
+check: setup  ## all tests of CI: the short ones, and one case of most slow ones; T=PATHS
+	$(PYTEST) --dist loadgroup --brief $(T)
 
-repeats: setup  ## the other short tests, which check results that `make test` does not
-	$(PYTEST) --dist worksteal -m "repeats and not slow"
+slow: setup  ## all slow tests: whole matrices, deployments, a Ray cluster, the wheel in an empty environment; T=PATHS
+	$(PYTEST) --dist loadgroup -m slow $(T)
 
-slow: setup  ## all other tests: whole matrices, deployments, a Ray cluster, the wheel in an empty environment
-	$(PYTEST) --dist loadgroup -m slow
+# Parts of `check`, for scripts. `check-rest` is `check` without `test`, and consists of `repeats` and `slow-brief`.
+check-rest: setup
+	$(PYTEST) --dist loadgroup --brief -m "slow or repeats" --durations=30 $(T)
 
-slow-brief: setup  ## one case of each slow test, without the long ones and the sampled matrices
-	$(PYTEST) --dist loadgroup --brief
+repeats: setup
+	$(PYTEST) --dist worksteal -m "repeats and not slow" $(T)
 
-mutants: setup $(VENV)/mutation-tool  ## plant faults, and count those that `make test` catches; T, SEED, SIZE, LIMIT, JOBS
+slow-brief: setup
+	$(PYTEST) --dist loadgroup --brief -m slow $(T)
+
+quick: setup
+	$(PYTEST) --dist worksteal -m "not slow and not repeats" $(or $(T),$(QUICK))
+
+mutants: setup $(VENV)/mutation-tool  ## plant faults, and count those that `make test` catches; T=PATHS, SEED, SIZE, LIMIT, JOBS
 	PYTHONPATH=$(VENV)/mutation-tool $(BIN)/python -m experiments.mutants $(T) $(if $(SEED),--seed $(SEED)) \
 		$(if $(SIZE),--size $(SIZE)) $(if $(LIMIT),--limit $(LIMIT)) $(if $(JOBS),--jobs $(JOBS))
 

@@ -81,7 +81,7 @@ def _brief(items: list[pytest.Item]) -> list[pytest.Item]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--brief", action="store_true", help="of the slow tests, one case each, and not the long ones")
+    parser.addoption("--brief", action="store_true", help="all short tests, and one case of most slow ones")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -99,9 +99,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for file in {item.getparent(pytest.Module) for item in items}:
         _hide(file)
     for item in items:
-        # The tests that need Ray run in one suite and one process, one after the other, so that they share a cluster.
-        if needs_cluster(item) and not item.get_closest_marker("oracle"):
-            item.add_marker(pytest.mark.slow)
+        # The tests that need Ray run in one process, one after the other, so that they share a cluster.
+        if needs_cluster(item):
+            if not item.get_closest_marker("oracle"):
+                item.add_marker(pytest.mark.slow)
             if not item.get_closest_marker("xdist_group"):
                 item.add_marker(pytest.mark.xdist_group("ray"))
     _mark_all_but(items, "sample", "slow")
@@ -111,7 +112,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if "oracle" in marks and marks & {"slow", "repeats"}:
             raise pytest.UsageError(f"{item.nodeid}: an oracle belongs in `make test`; remove the mark that moves it")
     if config.getoption("brief"):
-        items[:] = _brief([item for item in items if item.get_closest_marker("slow")])
+        slow = [item for item in items if item.get_closest_marker("slow")]
+        left_out = set(slow) - set(_brief(slow))
+        items[:] = [item for item in items if item not in left_out]
     items.sort(key=lambda item: (item.path.name not in FIRST, not needs_cluster(item)))
 
 

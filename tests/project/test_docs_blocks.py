@@ -57,8 +57,8 @@ def is_run_here(command: str) -> bool:
 
 def left_out(blocks: list[Block]) -> list[str]:
     """Return what neither ``test_a_page_runs`` nor CI runs, and what ``NOT_RUN`` has no reason for."""
-    (targets,) = re.findall(r"^for targets in (.*); do$", (ROOT / ".ci/run").read_text(), re.M)
-    elsewhere = "|".join([*NOT_RUN, *(f"make {target}" for target in re.findall(r"[\w-]+", targets))])
+    (targets,) = re.findall(r'^stages="(.*)"$', (ROOT / ".ci/run").read_text(), re.M)
+    elsewhere = "|".join([*NOT_RUN, *(f"make {target}" for target in targets.split())])
     found = []
     for block in blocks:
         where = f"{block.page}:{block.line}"

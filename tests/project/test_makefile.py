@@ -75,3 +75,11 @@ def test_a_folder_that_is_no_virtual_environment_is_kept() -> None:
     assert "choose a new folder" in errors
     assert not used
     assert Path("conda/bin/python").read_text() == Path("python3.9").read_text()
+
+
+@pytest.mark.parametrize("target", ["test", "check", "slow", "mutants"])
+def test_a_target_takes_paths_from_its_command_line_only(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("T", "of/the/shell")
+    command = ["make", "--dry-run", "--assume-old=setup", target]
+    assert "of/the/shell" not in subprocess.check_output(command, text=True)
+    assert " one/a two/b.py" in subprocess.check_output([*command, "T=one/a two/b.py"], text=True)
