@@ -46,6 +46,12 @@ def test_equal_dirichlet_has_the_skew_of_a_plain_loop():
     assert law_holds(ks_2samp(found.max(axis=1), counts.max(axis=1), method="asymp").pvalue)
 
 
+@pytest.mark.parametrize("name", ["Iid", "Dirichlet", "EqualDirichlet", "Shard", "Pathological", "Sampled"])
+def test_a_seed_of_zero_is_not_unset(name):
+    kind = getattr(partitions, name)
+    assert rows(kind(seed=0), seed=1) == rows(kind(), seed=0) != rows(kind(), seed=1)
+
+
 @pytest.mark.repeats
 @pytest.mark.parametrize("name", ["Iid", "Dirichlet", "EqualDirichlet", "Shard", "Pathological", "Sampled"])
 def test_a_seed_of_its_own_gives_all_runs_the_examples_of_that_seed(name):

@@ -56,6 +56,20 @@ def test_one_object_follows_the_seed_of_each_run():
     assert done.manifest["versions"]["networkx"] == nx.__version__
 
 
+@pytest.mark.parametrize(
+    ("topology", "graph"),
+    [
+        (ErdosRenyi(0.5, seed=0), nx.erdos_renyi_graph(12, 0.5, seed=0)),
+        (RandomRegular(3, seed=0), nx.random_regular_graph(3, 12, seed=0)),
+        (WattsStrogatz(4, 0.4, seed=0), nx.connected_watts_strogatz_graph(12, 4, 0.4, seed=0)),
+        (BarabasiAlbert(3, seed=0), nx.barabasi_albert_graph(12, 3, seed=0)),
+        (WattsStrogatz(4, p=0), nx.circulant_graph(12, [1, 2])),
+    ],
+)
+def test_a_setting_of_zero_is_not_unset(topology, graph):
+    assert used_edges(simulate(DFedAvg(topology=topology), 12, 1, seed=5)) == edges(graph.edges)
+
+
 def test_a_graph_is_drawn_until_it_is_connected():
     generator = random.Random(0)
     drawn = [nx.erdos_renyi_graph(12, 0.15, generator) for _ in range(100)]

@@ -103,6 +103,14 @@ def test_the_run_equals_a_simulation_of_the_strategy(name: str) -> None:
     assert (ours.arrived - begin).tolist() == pytest.approx(theirs.arrived.tolist(), abs=1e-6)
 
 
+def test_a_seed_of_zero_is_not_unset() -> None:
+    def chosen(own: int | None, of_run: int) -> list[int]:
+        server = starting(lambda: as_strategy(FedBuff(buffer_size=2, concurrency=1), fraction_evaluate=0, seed=own), 2)
+        return flower(server, pulling(), seed=of_run).events.client.tolist()
+
+    assert chosen(0, 1) == chosen(0, 2) != chosen(1, 2)
+
+
 @pytest.mark.slow
 def test_unreliable_devices_give_the_same_bits_again() -> None:
     def run(seed: int) -> fedsim.Run:

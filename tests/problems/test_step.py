@@ -66,6 +66,21 @@ def test_two_views_through_a_frozen_layer_and_batch_norm_equal_their_loop(caplog
     assert not warnings_in(caplog)
 
 
+@pytest.mark.parametrize(("shape", "micro_batch"), [((-1,), None), ((-1, 1), 4)])
+def test_losses_and_numbers_per_example_are_averaged(shape, micro_batch):
+    def step(model, batch):
+        losses = functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
+        return {"loss": losses.view(shape), "positive": batch[1].view(shape)}
+
+    start = nn.Linear(6, 2)
+    run = by_fedsim(problem_of(PAIRS, start, step, micro_batch=micro_batch))
+    model = by_loop(start, PAIRS, lambda *both: classify(*both)["loss"])
+    assert_same_weights(run, model)
+    loss = float(functional.cross_entropy(model(X[TRAIN:]), Y[TRAIN:]))
+    row = run.metrics[["loss", "loss_total", "positive"]].iloc[-1]
+    assert row.tolist() == pytest.approx([loss, loss, Y[TRAIN:].numpy().mean()], abs=1e-6)
+
+
 def test_a_batch_may_have_more_rows_than_items():
     def patches(items):
         return [torch.cat(each) for each in zip(*items, strict=True)]
