@@ -20,8 +20,9 @@ from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import within_memory
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
-from fedsim.problems.supervised import Supervised, client_batch, evaluator_of, gradients_of
+from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.problems.training_set import client_batch
 
 
 class FeatureLayer(NamedTuple):

@@ -14,6 +14,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -107,8 +108,8 @@ class FormChoice:
         if ours == own and not given.unaligns:
             return None
         batches = [trial.resized(size, len(given.values)) for size in SIZES]
-        in_ours, in_hers = ([each.run(form, is_watched=True) for each in batches] for form in (None, given))
-        if not all(each.works for each in in_hers) or all(each.has_pairs for each in in_hers):
+        in_ours, as_given = ([each.run(form, is_watched=True) for each in batches] for form in (None, given))
+        if not all(each.works for each in as_given) or all(each.has_pairs for each in as_given):
             return None
         if not all(each.works for each in in_ours):
             # The few examples of a loss have fitted by chance. A metric has worked for many, and may need them.
@@ -120,7 +121,7 @@ class FormChoice:
             warn_once(f"{trial.setting}: would compare all pairs of examples for {ours}, so it gets {own}, as given")
             self.has_corrected = True
             return given
-        if not all(map(_Attempt.agrees, in_ours, in_hers)):
+        if not all(map(_Attempt.agrees, in_ours, as_given)):
             if given.values:
                 ours += f" with the values 0 to {len(given.values) - 1}"
             self.doubts.append(
@@ -211,3 +212,12 @@ class _PairWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
         result = function(*args, **(kwargs or {}))
         self.see(tensors_in(result))
         return result
+
+
+def take_forms(problem: Any, forms: FormChoice) -> None:
+    """Record the forms of the user's functions: in the encoding for nodes, and in the remarks for ``run.log``."""
+    problem._fedsim_doubts, problem._fedsim_was_broadcast = tuple(forms.doubts), forms.has_corrected
+    problem.remarks = (*problem.remarks, *forms.remarks)
+    problem._new_remarks += tuple(forms.remarks)
+    if forms.chosen and problem._encoding is not None:
+        problem._encoding = replace(problem._encoding, inputs={**problem._encoding.inputs, FORMS: forms.chosen})

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import Layout
 from fedsim.problems.architectures import Architecture
+from fedsim.problems.copy_checks import check_copy
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.sharing import Sharing
@@ -38,6 +39,7 @@ def prepare_architectures(problem: Any, prepare: Callable[[Any], None]) -> None:
         own.model = model
         try:
             prepare(own)
+            check_copy(own)
             _check_alike(first := first if number else own, own)
         except ConfigError as error:
             kind = TrialError if isinstance(error, TrialError) else ConfigError

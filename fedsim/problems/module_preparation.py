@@ -52,6 +52,9 @@ from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, 
 
 __all__: list[str] = []
 
+BEGAN_WITH_AUTOGRAD = "the run began with autograd"
+"""The reason that ``run.log`` gives for ``Arithmetic.norms_by_autograd``."""
+
 _RETURNED_MODULES: WeakSet[nn.Module] = WeakSet()
 """The modules that users' functions have returned, to detect a function that returns a trained module again."""
 
@@ -256,6 +259,13 @@ def setting_against_layers(problem: Any) -> str:
     if isinstance(problem.train_x, Examples):
         return "the examples are read in batches"
     return "the targets are masks or have gaps" if problem.train_y.ndim > 2 or has_ignored(problem.train_y) else ""
+
+
+def setting_against_norms(problem: Any) -> str:
+    """Return what excludes manual layers for a model with BatchNorm or GroupNorm; empty if nothing does."""
+    if problem._fedsim_channels_last:  # a GPU trains such a model by autograd, where the setting must have its effect
+        return "of problem.channels_last"
+    return BEGAN_WITH_AUTOGRAD if problem._fedsim_norms_by_autograd else ""
 
 
 def divide_model(

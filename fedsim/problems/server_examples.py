@@ -17,13 +17,14 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.batches import moved
 from fedsim.federation import Rows, ServerExamples
 from fedsim.problems.architectures import each_model
+from fedsim.problems.copy_checks import fault_of_copies
 from fedsim.problems.evaluating.evaluator import has_only_known_layers
-from fedsim.problems.evaluating.example_sets import ExampleSet
+from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.loss_of_batches import LossOfBatches
-from fedsim.problems.supervised import Supervised, evaluator_of, fault_of_copies, gradients_of
+from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import copy_with, has_gradient_hooks
 
@@ -192,3 +193,14 @@ def _holding(module: nn.Module, tensors: dict[str, Tensor]) -> nn.Module:
     """
     own = dict((*module.named_parameters(), *module.named_buffers()))
     return copy_with(module, {id(each): tensors.get(name, each) for name, each in own.items()})
+
+
+def server_source(problem: object) -> float | str | None:
+    """Return the share or the path that a problem got as ``server_examples``; None if it has none."""
+    return problem._server_source if isinstance(problem, Supervised) else None
+
+
+def server_share(problem: Supervised) -> ExampleSet:
+    """Return the training examples that a prepared problem has set aside for the server."""
+    assert problem._server_rows is not None
+    return example_set(problem.train_x, problem.train_y).subset(torch.from_numpy(problem._server_rows))

@@ -19,8 +19,10 @@ from fedsim.core.randomness import Randomness
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.architectures import trains_part
+from fedsim.problems.copy_checks import fault_of_copies
 from fedsim.problems.gradients.copy_trial import REMEDY
-from fedsim.problems.supervised import device_examples, fault_of_copies, sharing_examples
+from fedsim.problems.trainer_copies import sharing_examples
+from fedsim.problems.training_set import device_examples
 from fedsim.training.batches import padded_size
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.determinism import Determinism

@@ -26,7 +26,7 @@ from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
 from fedsim.problems.client_loss import TaskLoss
-from fedsim.problems.supervised import device_examples
+from fedsim.problems.training_set import device_examples
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine

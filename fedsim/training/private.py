@@ -44,8 +44,9 @@ from fedsim.problems import Problem
 from fedsim.problems.gradients.chains import Chain
 from fedsim.problems.gradients.device_examples import DeviceExamples
 from fedsim.problems.gradients.stackable import StackableModule
-from fedsim.problems.supervised import Supervised, device_examples
+from fedsim.problems.supervised import Supervised
 from fedsim.problems.torch_modules.modules import computing_in
+from fedsim.problems.training_set import device_examples
 from fedsim.training.batches import Batch, Integers, StackBatches
 from fedsim.training.constraints import constrained, may_change_weights
 from fedsim.training.contexts import EngineContext, ProblemContext, StackContext

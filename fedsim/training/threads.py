@@ -34,8 +34,8 @@ from fedsim.core.thread_generator import BACKWARD_DRAWS, can_have_own_generator,
 from fedsim.core.vectors import Layout, same_values
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
+from fedsim.problems.copy_checks import fault_of_copies, trial_of
 from fedsim.problems.gradients.copy_trial import difference
-from fedsim.problems.supervised import fault_of_copies, trial_of
 from fedsim.problems.thread_use import thread_use_of
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.interfaces import Trainer

@@ -296,7 +296,7 @@ def test_the_check_changes_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
         )
 
     checked = outcome()
-    monkeypatch.setattr("fedsim.problems.supervised.copy_fault", lambda *_: "")
+    monkeypatch.setattr("fedsim.problems.copy_checks.copy_fault", lambda *_: "")
     assert checked == outcome()
 
 

@@ -241,7 +241,7 @@ def run(problem, strategy=FedAvg, rule=fedsim.LocalSGD, **more):
 
 
 def by_autograd(monkeypatch):
-    monkeypatch.setattr(supervised, "_setting_against_norms", lambda problem: "of a test")
+    monkeypatch.setattr(supervised, "setting_against_norms", lambda problem: "of a test")
 
 
 CASES = {

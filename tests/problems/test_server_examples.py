@@ -19,7 +19,7 @@ from fedsim.data.files import ImageFolder, TableFile
 from fedsim.data.partitions import Iid
 from fedsim.devices.compute import ConstantCompute
 from fedsim.problems.models import Mlp
-from fedsim.problems.supervised import server_share
+from fedsim.problems.server_examples import server_share
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.feddf import FedDF

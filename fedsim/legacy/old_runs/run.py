@@ -12,10 +12,10 @@ from typing_extensions import override
 
 from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
-from fedsim.core.special_cases import HIDDEN_SCHEDULE, MISREAD_GRAPH
+from fedsim.core.special_cases import BROADCAST, HIDDEN_SCHEDULE, IGNORED_CLASS, MISREAD_GRAPH, UNPADDED
 from fedsim.devices.edges import EdgeFile
 from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip, schedules
-from fedsim.problems.supervised import corrected_measures
+from fedsim.problems.supervised import Supervised
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
 from fedsim.runs.preparation.flops import prepare_flops
@@ -71,7 +71,7 @@ class OldRun:
         if MISREAD_GRAPH in sim.special_cases:
             entries[MISREAD_GRAPH] = True
         if self.is_before(0, 10):
-            entries |= dict.fromkeys(corrected_measures(sim.problem), True)
+            entries |= dict.fromkeys(_corrected_measures(sim.problem), True)
         was_saved_by_0_9 = str(self._run.manifest.get("fedsim")).startswith("0.9.")
         if HIDDEN_SCHEDULE in self._run.manifest or (was_saved_by_0_9 and schedules.had_hidden_schedule(sim)):
             entries[HIDDEN_SCHEDULE] = True
@@ -130,3 +130,16 @@ def _absent_from_graphs(sim: Simulation) -> list[str]:
     if not has_weights:
         lacking.append("edge weights")
     return lacking
+
+
+def _corrected_measures(problem: object) -> list[str]:
+    """Return the special cases of a prepared problem's loss and metrics, which releases before 0.10.0 got wrong."""
+    if not isinstance(problem, Supervised):
+        return []
+    metrics = problem._metrics.values()
+    cases = {
+        BROADCAST: problem._fedsim_was_broadcast,
+        IGNORED_CLASS: problem._label_fit.of_loss and any(each.is_named for each in metrics),
+        UNPADDED: problem._fedsim_evaluates_singly,
+    }
+    return [case for case, applies in cases.items() if applies]

@@ -14,7 +14,8 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.batches import tensors_in
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
-from fedsim.problems.supervised import Supervised, examples_of
+from fedsim.problems.supervised import Supervised
+from fedsim.problems.training_set import examples_of
 
 MEASURED = 1024
 """The largest number of examples whose lengths are read, of all data and of each client."""
