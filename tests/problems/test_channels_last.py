@@ -326,3 +326,20 @@ def test_the_default_changes_no_hash() -> None:
     earlier = {name: each for name, each in config["problem"].items() if name != "channels_last"}
     assert config_sha256(config) == config_sha256(config | {"problem": earlier})
     assert config_sha256(config) != config_sha256(config | {"problem": earlier | ON})
+
+
+class DirectGroupNorm(nn.GroupNorm):
+    def forward(self, x: Tensor) -> Tensor:
+        return torch.group_norm(x, self.num_groups, self.weight, self.bias, self.eps, cudnn_enabled=False)
+
+
+@pytest.mark.parametrize("norm", [nn.GroupNorm, DirectGroupNorm])
+def test_group_norm_is_trained_after_a_frozen_convolution(norm: Any) -> None:
+    """Torch alone crashes in this format, because the input of the norm needs no gradient."""
+    module = Net(partial(norm, 2, eps=0.1))
+    module.body[0].requires_grad_(False)
+    problem = prepared(module, **ON)
+    trained = [each for each in module.parameters() if each.requires_grad]
+    expected = torch.autograd.grad(functional.cross_entropy(module(X), Y), trained)
+    gradient = problem.gradient(problem.initial(), 0, None, 0)
+    torch.testing.assert_close(gradient, torch.cat([each.flatten() for each in expected]))

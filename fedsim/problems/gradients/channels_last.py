@@ -76,12 +76,15 @@ class _Together(torch.autograd.Function):
         return _Together.forward(*tangents)
 
 
-def _group_norm(input: Tensor, num_groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5) -> Tensor:
+def _group_norm(
+    function: Callable[..., Tensor], input: Tensor, num_groups: int, weight: Any = None, bias: Any = None, *args: Any,
+    **kwargs: Any,
+) -> Tensor:  # fmt: skip
     """In this format, torch 2.13 crashes on a CPU if it computes the weight's gradient without the input's."""
     is_trained = torch.is_grad_enabled() and any(each is not None and each.requires_grad for each in (weight, bias))
     if is_trained and input.is_cpu and input.ndim == 4 and input.stride(1) == 1:
         input, weight, bias = _Together.apply(input, weight, bias)  # type: ignore[no-untyped-call]
-    return functional.group_norm(input, num_groups, weight, bias, eps)
+    return function(input, num_groups, weight, bias, *args, **kwargs)
 
 
 class _ChannelsLast(TorchFunctionMode):
@@ -96,8 +99,8 @@ class _ChannelsLast(TorchFunctionMode):
         kwargs = kwargs or {}
         if function is torch.conv2d or function is torch.conv_transpose2d:
             return self._convolve(function, *args, **kwargs)
-        if function is functional.group_norm:
-            return _group_norm(*args, **kwargs)
+        if function is functional.group_norm or function is torch.group_norm:
+            return _group_norm(function, *args, **kwargs)
         if function is Tensor.view or function is Tensor.view_as:
             return self._view(function, *args, **kwargs)
         result = function(*args, **kwargs)
