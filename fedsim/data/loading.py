@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch.utils.data import StackDataset
 
@@ -22,14 +22,7 @@ from fedsim.data.hashing import content_sha256
 from fedsim.data.items import Items
 from fedsim.data.reading import step
 from fedsim.data.target_kinds import target_kind
-from fedsim.data.user_sets import (
-    NoTensorError,
-    inputs_and_labels,
-    is_array,
-)
-
-if TYPE_CHECKING:
-    pass
+from fedsim.data.user_sets import NoTensorError, inputs_and_labels, is_array
 
 ARRAYS = ("x_train", "y_train", "x_test", "y_test")
 """Names of users' arrays, in npz files and elsewhere. A :class:`Dataset` has converted tensors, with the names
@@ -66,7 +59,7 @@ def as_source(data: Any, targets: str = "classes") -> Dataset | Source:
         return Dataset.from_arrays(*arrays, targets=targets)
     except ConfigError as error:
         with suppress(ConfigError):
-            return unscaled_data(data, targets, str(error))
+            return _noted_as_unscaled(Dataset.from_arrays(*arrays, targets=targets, scaling="none"), str(error))
         raise
 
 
@@ -77,7 +70,11 @@ def unscaled_data(data: Any, targets: str, reason: str) -> Dataset:
     else:
         arrays = [array for part in _train_and_test(data) for array in inputs_and_labels(part)]
         converted = Dataset.from_arrays(*arrays, targets=targets, scaling="none")
-    return converted.described(f'read with scaling="none", since they cannot be used as images ({reason})')
+    return _noted_as_unscaled(converted, reason)
+
+
+def _noted_as_unscaled(data: Dataset, reason: str) -> Dataset:
+    return data.described(f'read with scaling="none", since they cannot be used as images ({reason})')
 
 
 def as_items(data: Any) -> Dataset | Source:

@@ -209,6 +209,22 @@ def test_windows_that_fail_as_images_are_read_again_without_scaling(test_scale, 
     assert 'read with scaling="none"' in capsys.readouterr().err
 
 
+def test_a_data_set_that_cannot_be_scaled_is_read_once():
+    x, reads = torch.rand(60, 2, 12), []
+
+    class Windows(torch.utils.data.Dataset):
+        def __len__(self):
+            return len(x)
+
+        def __getitem__(self, row):
+            reads.append(row)
+            return x[row], NUMBERS[row]
+
+    data = Regression((Windows(), torch.utils.data.TensorDataset(1.05 * x, NUMBERS))).data
+    assert torch.equal(data.train_x, x)
+    assert np.bincount(reads).min() == 1  # the check for random transformations repeats a few
+
+
 def test_a_run_from_the_model_of_such_windows_takes_their_encoding(tmp_path, caplog):
     arrays, model = (torch.rand(60, 2, 12), NUMBERS), nn.Sequential(nn.Conv1d(2, 1, 12), nn.Flatten())
     first = by_fedsim(Regression(arrays, model), out=tmp_path / "run")
