@@ -134,11 +134,7 @@ def unknown_key(
         if meant and chosen != "none":
             text += f"; or did you mean {' or '.join(meant)}?"
         return text
-    meant = (
-        meant or [with_remarks(each, f"needs {_any_of(part, found)}") for (part, each), found in elsewhere.items()][:3]
-    )
-    if not (meant or section):
-        meant = choices_named(name)
+    meant = meant or _of_other_choices(key, elsewhere)
     if meant:
         # A typo may happen to be a key of another group.
         if section in GROUPS and similar and with_remarks(f"{section}.{similar}") not in meant and not usual_keys(name):
@@ -147,6 +143,14 @@ def unknown_key(
     if similar is None and len(names) > MAXIMUM_LISTED:
         return f"{override}: unknown key, `{_listing_command(key)}` lists all"
     return f"{override}: unknown key, {suggest(name, names)}"
+
+
+def _of_other_choices(key: str, elsewhere: Mapping[tuple[str, str], Sequence[str]]) -> list[str]:
+    """Return up to three settings that need another choice, or else the choices with the name of a top-level key."""
+    section, _, name = key.rpartition(".")
+    if not (elsewhere or section):
+        return choices_named(name)
+    return [with_remarks(each, f"needs {_any_of(group, found)}") for (group, each), found in elsewhere.items()][:3]
 
 
 def _may_be_of_app(key: str, names: Collection[str], similar: str | None, meant: Sequence[str]) -> bool:

@@ -93,9 +93,7 @@ def main(
     groups: Groups = {}
     tried: list[TextTable] = []
     if best:
-        level = target[0] if isinstance(target, Sequence) else target
-        criterion = {"by": by or "final", "metric": metric, "better": better, "level": level, "in_a_row": in_a_row or 1}
-        groups, tried = _best(directories, best, warnings, **criterion)
+        groups, tried = _best(directories, best, warnings, by, metric, better, target, in_a_row)
     make = partial(
         make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
     )
@@ -130,8 +128,9 @@ def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
 
 
 def _best(
-    directories: Sequence[str], keys: Sequence[str], warnings: list[str], **criterion: Any
-) -> tuple[Groups, list[TextTable]]:
+    directories: Sequence[str], keys: Sequence[str], warnings: list[str], by: str | None, metric: str | None,
+    better: str | None, target: float | Sequence[float] | None, in_a_row: int | None,
+) -> tuple[Groups, list[TextTable]]:  # fmt: skip
     """Return the groups with the best values of some settings, and the table of all that were tried.
 
     Warnings are printed, and added to ``warnings``.
@@ -152,7 +151,11 @@ def _best(
     from fedsim.report.choice import choice_table, criterion_for
 
     runs = [run for each in prefer_finished(groups).values() for run in each]
-    kept, choices = keep_best(groups, ",".join(keys).split(","), criterion_for(runs, warn=warn, **criterion), warn)
+    level = target[0] if isinstance(target, Sequence) else target
+    criterion = criterion_for(
+        runs, by=by or "final", metric=metric, better=better, level=level, in_a_row=in_a_row or 1, warn=warn
+    )
+    kept, choices = keep_best(groups, ",".join(keys).split(","), criterion, warn)
     return kept, [choice_table(choices)] if choices else []
 
 
