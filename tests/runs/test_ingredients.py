@@ -185,3 +185,11 @@ def test_runs_share_the_hash_of_their_data_only_with_equal_settings(words):
     shared = [inputs.of(*each)["data_sha256"] for each in runs]
     assert shared == [Inputs().of(*each)["data_sha256"] for each in runs]
     assert shared[0] != shared[1]
+
+
+def test_runs_share_a_prepared_problem_only_if_their_local_rules_need_the_same():
+    inputs = Inputs()
+    runs = [compose_run(["data=digits", f"local.batch_size={size}"], Path.cwd()) for size in (8, 4, 1)]
+    eight, four, single = (inputs.problem_of(inputs.assembly(*each)) for each in runs)
+    assert four is eight
+    assert single is not eight
