@@ -21,6 +21,8 @@ from fedsim.problems import Problem
 from fedsim.problems.architectures import trains_part
 from fedsim.problems.copy_checks import fault_of_copies
 from fedsim.problems.gradients.copy_trial import REMEDY
+from fedsim.problems.gradients.winograd import WinogradCall
+from fedsim.problems.supervised import NOT_THE_KERNEL, Supervised, gradients_of
 from fedsim.problems.trainer_copies import sharing_examples
 from fedsim.problems.training_set import device_examples
 from fedsim.training.batches import padded_size
@@ -119,7 +121,7 @@ def _choose_gradients(
     if problem.trains and any(rule.has_own_loss for rule in jobs.values()):
         return _Gradients(_on_device(problem, device), "torch, with the loss of the local rule")
     if any(rule.changes_examples for rule in jobs.values()):
-        return _Gradients(_on_device(problem, device), problem.computed_by)
+        return _Gradients(_on_device(problem, device), _computed_by(problem))
     if not problem.trains:
         return _Gradients(problem, problem.computed_by, [ZeroGradient()])
     if chain is not None:
@@ -137,6 +139,12 @@ def _choose_gradients(
     return _Gradients(problem.to_device(device), problem.computed_by)
 
 
+def _computed_by(problem: Problem) -> str:
+    if isinstance(problem, Supervised) and isinstance(gradients_of(problem).flat.call, WinogradCall):
+        return problem.computed_by.replace(NOT_THE_KERNEL, "")
+    return problem.computed_by
+
+
 def _on_device(problem: Problem, device: torch.device) -> Problem:
     return problem if device.type == "cpu" else problem.to_device(device)
 
@@ -145,7 +153,7 @@ def _with_layers_in_c(problem: Problem, kernel: str) -> _Gradients:
     """Let C compute a problem's linear layers and all others that it can, if it has any and ``kernel`` allows it."""
     with_linear = problem.with_linear(NativeLinear)
     if with_linear is problem or kernel_for(kernel) != "native":
-        return _Gradients(problem, problem.computed_by)
+        return _Gradients(problem, _computed_by(problem))
     problem, names = with_linear, ["linear layers"]
     for name, layer in (("convolutions", NativeConvolution), ("normalisations", NativeNormalisation)):
         converted = problem.with_layers(layer.put_into)

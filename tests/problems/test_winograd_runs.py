@@ -23,6 +23,7 @@ from fedsim.runs.preparation import convolutions
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.heterofl import HeteroFL
+from fedsim.strategies.local import Local
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.training import threads
 from fedsim.training.native import instruction_sets, winograd
@@ -156,6 +157,13 @@ def test_the_included_resnet_uses_it_in_steps_and_evaluations_but_not_in_predict
     batches.clear()
     assert len(finished.predict(torch.randn(8, 1, 8, 8))) == 8
     assert not batches
+
+
+@pytest.mark.parametrize("kernel", ["auto", "torch"])
+def test_the_log_denies_the_kernel_to_architectures_only_if_they_do_not_use_it(kernel, batches, tmp_path):
+    run(problem_of(lambda: [block(), block()], client_test=0.3), Local, pool=InlinePool(kernel=kernel), out=tmp_path)
+    assert bool(batches) == (kernel == "auto")
+    assert ("not the kernel" in (tmp_path / "run.log").read_text()) == (kernel == "torch")
 
 
 UNCHANGED = {

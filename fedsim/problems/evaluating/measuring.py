@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, starmap
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -49,6 +49,13 @@ Forwards = Callable[[Iterable[Pair]], Iterable[Forward]]
 
 ChooseForm = Callable[[str, Measure, Tensor, Tensor, bool], Measure]
 """See :meth:`fedsim.problems.form_choice.FormChoice.choose`."""
+
+
+class TriedMetrics(NamedTuple):
+    """The user's metrics in their chosen forms, and the columns of those that return mappings; both by name."""
+
+    in_form: dict[str, Measure]
+    entries: dict[str, list[str]]
 
 
 def load_model(flat: FlatModule, sharing: Sharing | None, x: Tensor) -> nn.Module:
@@ -286,15 +293,12 @@ class Evaluator:
         with self._loaded(x):
             return torch.cat(within_memory(losses, batching)).to(x.device)
 
-    def try_metrics(self, metrics: dict[str, Measure], choose: ChooseForm) -> dict[str, list[str]]:
+    def try_metrics(self, metrics: Mapping[str, Measure], choose: ChooseForm) -> TriedMetrics:
         """Compute the user's among some metrics for test examples from all parts of the set.
 
         Args:
-            metrics: the metrics by their names. The user's are replaced by the results of ``choose``.
+            metrics: the metrics by their names.
             choose: returns a metric in the form in which it takes its tensors.
-
-        Returns:
-            The columns of each metric that returns a mapping.
 
         Raises:
             ConfigError: if one of them fails, or its result cannot be recorded.
@@ -302,7 +306,7 @@ class Evaluator:
         flat = self.gradients.flat
         own = {name: each for name, each in metrics.items() if not each.is_named}
         if not own:
-            return {}
+            return TriedMetrics({}, {})
         rows = torch.linspace(0, len(self.test) - 1, min(len(self.test), self.at_once)).long()
         columns, aligned = {name: [name] for name in (*self.given_measures, *own)}, []
 
@@ -316,9 +320,9 @@ class Evaluator:
                 forwards = starmap(forward, self.test.subset(rows).batches(self.batching))
                 for name, (pieces,) in measure_batches(own, forwards, [len(rows)]).pieces.items():
                     outputs, targets = joined(pieces)
-                    metrics[name] = choose(name, own[name], outputs, targets, any(aligned))
+                    own[name] = choose(name, own[name], outputs, targets, any(aligned))
                     taken = {column for other, its in columns.items() if other != name for column in (other, *its)}
-                    columns[name] = tried_columns(name, metrics[name], pieces, taken)
+                    columns[name] = tried_columns(name, own[name], outputs, targets, taken)
         except SimulationError as error:
             raise ConfigError(str(error)) from error
-        return {name: its for name, its in columns.items() if its != [name]}
+        return TriedMetrics(own, {name: its for name, its in columns.items() if its != [name]})

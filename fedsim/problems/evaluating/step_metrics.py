@@ -16,7 +16,7 @@ from typing_extensions import override
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.labels import IGNORED
-from fedsim.problems.evaluating.measuring import ChooseForm, Evaluator, Forwards
+from fedsim.problems.evaluating.measuring import ChooseForm, Evaluator, Forwards, TriedMetrics
 from fedsim.problems.scoring.entities import ENTITY_F1
 from fedsim.problems.scoring.given_form import GivenForm
 from fedsim.problems.scoring.measures import Measure
@@ -50,7 +50,7 @@ class StepEvaluator(Evaluator):
         )
 
     @override
-    def try_metrics(self, metrics: dict[str, Measure], choose: ChooseForm) -> dict[str, list[str]]:
+    def try_metrics(self, metrics: Mapping[str, Measure], choose: ChooseForm) -> TriedMetrics:
         return super().try_metrics(metrics, _unchanged)
 
 

@@ -337,14 +337,14 @@ def finished(
     return results
 
 
-def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collection[str]) -> list[str]:
-    """Try a user's metric on the pieces of one group, and return its columns.
+def tried_columns(name: str, metric: Measure, outputs: Tensor, targets: Tensor, taken: Collection[str]) -> list[str]:
+    """Try a user's metric on some examples, and return its columns.
 
     Raises:
         SimulationError: if it fails, returns a tuple, or has one of the columns that are ``taken``.
     """
-    outputs, targets = joined(pieces)
     count = len(targets)
+    repeated = [torch.cat([each, each[:1]]) for each in (outputs, targets)]  # before the metric can change them
     with _naming_errors(name, metric, count):
         try:
             values = values_by_column(name, metric.precisely(outputs, targets), taken)
@@ -356,7 +356,6 @@ def tried_columns(name: str, metric: Measure, pieces: list[Any], taken: Collecti
         of_examples = {column for column, value in values.items() if has_length(value, count)}
         if of_examples:
             # There may be as many classes as examples. A repeated example adds no class, so only their axis grows.
-            repeated = joined([*pieces, [each[:1] for each in pieces[0]]])
             with suppress(Exception):  # a metric that takes only these examples, such as one with a weight for each
                 again = values_by_column(name, metric.precisely(*repeated))
                 of_examples = {column for column in of_examples if _has_one_more(again[column], values[column])}
