@@ -15,20 +15,28 @@ import socket
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, error_text, warn_once
 from fedsim.core.process import cores, usable_memory
 from fedsim.core.process.signals import submitit_handles_sigterm
 from fedsim.pool.job import job_address
 
 CONNECT_SECONDS = 5.0
 """How long the head of a cluster may take to answer."""
+
+QUERY_SECONDS = 30.0
+"""How long the head may take to list its nodes or resources."""
+
+OUTPUT_SECONDS = 0.5
+"""How long the last lines of workers get to arrive. Ray waits as long when a program exits."""
 
 WORKERS_PER_CORE = 8
 """The largest number of workers per core in a private Ray. A worker takes seconds to start, and 300 MB of memory."""
@@ -50,6 +58,8 @@ after a minute, and the run loses everything since its last checkpoint."""
 KEEP_DEAD_NODE = {"RAY_health_check_failure_threshold": "1000000000"}
 """The environment variable that keeps the head of a private Ray from declaring its only node dead, which would end this
 process (see :mod:`fedsim.pool.raylet`)."""
+
+_CONSTANTS = "ray._private.ray_constants"
 
 _has_imported_ray = False
 """Whether :func:`import_ray` was the first to import the package."""
@@ -118,7 +128,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         return ExitStack()
     address = job_address() if address is None else address
     with ExitStack() as stack:  # after an error, this undoes the steps that were done
-        settings: dict[str, Any] = {"include_dashboard": False, "log_to_driver": False, "logging_level": logging.ERROR}
+        settings: dict[str, Any] = {"include_dashboard": False, "logging_level": logging.ERROR}
         if address is None:
             limit = WORKERS_PER_CORE * cores()
             if workers is not None and workers > limit:
@@ -129,13 +139,18 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             stack.enter_context(token_required())
             stack.enter_context(without_dashboard())
             stack.enter_context(_limited_object_store())
+            # Under `uv run`, Ray would upload the whole project for workers that are on this machine.
+            stack.enter_context(_replaced(_CONSTANTS, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
             # Each worker reserves a core. So if there are more workers than cores, Ray must assume more cores.
             settings |= {"address": "local", "num_cpus": max(workers or 0, cores()), "_temp_dir": folder}
         else:
             settings["address"] = find_head(address)
             _check_is_node(address, settings["address"])
             stack.enter_context(_ray_environment(CONTINUE_WITHOUT_HEAD))
-        stack.callback(ray.shutdown)
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
+            # The default action would leave the processes and the folder of a private Ray behind.
+            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, _interrupt))
+        stack.callback(_keeping_sigterm()(ray.shutdown))
         if address is not None:
             stack.callback(_forget_silent_head, settings["address"])
         job = ray.job_config.JobConfig()
@@ -143,26 +158,44 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         # They do not if the job seems to have a working folder of its own.
         job._runtime_env_has_working_dir = lambda: True
         try:
-            with _outlasting_sigterm():
+            with _keeping_sigterm(), _replaced("ray._private.worker", "print_to_stdstream", _print_output):
                 ray.init(**settings, job_config=job)
         except Exception as error:  # all exceptions, because Ray also raises the class Exception itself
             what = "no Ray can be started here" if address is None else f"no Ray can be joined at address={address}"
             raise ConfigError(f"pool=ray: {what} ({error_text(error)})") from None
+        stack.callback(time.sleep, OUTPUT_SECONDS)
         return stack.pop_all()
 
 
-@contextlib.contextmanager
-def _outlasting_sigterm() -> Iterator[None]:
-    """Context for the start of Ray, after which a job of submitit still survives the SIGTERM of a preemption.
+def _print_output(batch: Mapping[str, Any], **_: object) -> None:
+    """Print the lines that Ray has forwarded from a worker.
 
-    Ray replaces submitit's handler. Slurm also signals Ray's processes, which inherit that the signal is blocked.
+    Ray's handler would add the logs of its own processes, and hide lines that differ only in their numbers.
     """
+    if str(batch["pid"]).isdigit():  # its own processes have names
+        stream = sys.stderr if batch["is_err"] else sys.stdout
+        print("\n".join(batch["lines"]) + "\n", end="", file=stream, flush=True)
+
+
+@contextlib.contextmanager
+def _keeping_sigterm() -> Iterator[None]:
+    """Context for the start and the end of Ray, which replace the handler of SIGTERM. Ray's prints a stack dump.
+
+    A job of submitit must survive the SIGTERM of a preemption. Slurm also signals Ray's processes, which inherit that
+    the signal is blocked.
+    """
+    handler = signal.getsignal(signal.SIGTERM)
     with ExitStack() as stack:
-        if submitit_handles_sigterm() and threading.current_thread() is threading.main_thread():
-            mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-            stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            if submitit_handles_sigterm():
+                mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+                stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+            stack.callback(signal.signal, signal.SIGTERM, handler)
         yield
+
+
+def _interrupt(number: int, _: object) -> None:
+    raise Interrupted("interrupted", number)
 
 
 def _check_is_node(address: str, head: str) -> None:
@@ -214,20 +247,47 @@ def without_dashboard() -> Iterator[None]:
         node.start_api_server = start
 
 
-@contextlib.contextmanager
-def _limited_object_store() -> Iterator[None]:
+def _limited_object_store() -> contextlib.AbstractContextManager[None]:
     """Context in which a new Ray takes its share of a job's memory for the object store, and not of the machine's.
 
     With the argument ``object_store_memory``, Ray would skip its other limits, such as the size of ``/dev/shm``.
     """
-    constants: Any = import_module("ray._private.ray_constants")
+    constants: Any = import_module(_CONSTANTS)
     largest = constants.DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES
     share = constants.DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * usable_memory()
-    constants.DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES = int(min(largest, share))
+    return _replaced(_CONSTANTS, "DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES", int(min(largest, share)))
+
+
+@contextlib.contextmanager
+def _replaced(module_name: str, name: str, value: object) -> Iterator[None]:
+    module = import_module(module_name)
+    before = getattr(module, name)
+    setattr(module, name, value)
     try:
         yield
     finally:
-        constants.DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES = largest
+        setattr(module, name, before)
+
+
+def in_time(query: Callable[[], Any]) -> Any:
+    """Return the result of a function such as ``ray.nodes``, which would wait forever for a dead head.
+
+    Raises:
+        PoolLostError: after :data:`QUERY_SECONDS`.
+    """
+    result: Future[Any] = Future()
+
+    def call() -> None:
+        try:
+            result.set_result(query())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=call, daemon=True).start()  # Python would wait for an executor's thread at its exit
+    try:
+        return result.result(QUERY_SECONDS)
+    except TimeoutError:
+        raise PoolLostError(f"the head of Ray has not answered for {QUERY_SECONDS:g} s") from None
 
 
 def endpoints(ray: Any) -> list[tuple[str, int]]:
@@ -240,7 +300,7 @@ def endpoints(ray: Any) -> list[tuple[str, int]]:
 def own_node(ray: Any) -> Mapping[str, Any]:
     """Return the entry of ``ray.nodes()`` for this machine."""
     node_id = ray.get_runtime_context().get_node_id()
-    return next(node for node in ray.nodes() if node["NodeID"] == node_id)
+    return next(node for node in in_time(ray.nodes) if node["NodeID"] == node_id)
 
 
 def is_reachable(endpoint: tuple[str, int]) -> bool:
@@ -280,19 +340,16 @@ def token_required() -> Iterator[None]:
         ConfigError: if this version of Ray does not support tokens.
     """
     core: Any = import_module("ray._raylet")
-    constants: Any = import_module("ray._private.ray_constants")
     if not hasattr(core, "AuthenticationTokenLoader"):
         raise ConfigError("pool=ray: this version of ray has no tokens, install ray>=2.52")
-    cluster_enabled = constants.ENABLE_RAY_CLUSTER
-    constants.ENABLE_RAY_CLUSTER = False  # Ray then uses the loopback interface only
     token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
-    try:
-        with _ray_environment({**token, **CONTINUE_WITHOUT_HEAD, **KEEP_DEAD_NODE}):
-            if core.get_authentication_mode() != core.AuthenticationMode.TOKEN:
-                raise ConfigError("pool=ray: this version of ray does not take a token, install another one")
-            yield
-    finally:
-        constants.ENABLE_RAY_CLUSTER = cluster_enabled
+    with (
+        _replaced(_CONSTANTS, "ENABLE_RAY_CLUSTER", False),  # Ray then uses the loopback interface only
+        _ray_environment({**token, **CONTINUE_WITHOUT_HEAD, **KEEP_DEAD_NODE}),
+    ):
+        if core.get_authentication_mode() != core.AuthenticationMode.TOKEN:
+            raise ConfigError("pool=ray: this version of ray does not take a token, install another one")
+        yield
 
 
 @contextlib.contextmanager

@@ -7,10 +7,12 @@ import math
 import os
 import time
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any
 
 from fedsim.core.checks import check_number, parse_scalar
 from fedsim.core.errors import ConfigError
+from fedsim.pool.connection import in_time, is_reachable
 
 __all__: list[str] = []
 
@@ -29,6 +31,17 @@ def can_run(node: Mapping[str, Any], gpus: float) -> bool:
     """Return whether an entry of ``ray.nodes()`` is alive and has a core and ``gpus`` GPUs, even if they are in use."""
     resources = node["Resources"]
     return bool(node["Alive"] and resources.get("CPU", 0) >= 1 and resources.get("GPU", 0) >= gpus)
+
+
+def is_running(node: Mapping[str, Any]) -> bool:
+    """Return whether an entry of ``ray.nodes()`` accepts connections. The head notices a dead node much later."""
+    return bool(node["Alive"]) and is_reachable((node["NodeManagerAddress"], node["NodeManagerPort"]))
+
+
+def was_preempted(node: Mapping[str, Any]) -> bool:
+    """Return whether an entry of ``ray.nodes()`` has ended after an announced preemption, as by ``ray drain-node``."""
+    reasons = import_module("ray.core.generated.common_pb2").NodeDeathInfo
+    return bool(node.get("DeathReason") == reasons.AUTOSCALER_DRAIN_PREEMPTED)
 
 
 class NodeWait:
@@ -53,8 +66,9 @@ class NodeWait:
 
         Raises:
             ConfigError: if there was none for too long.
+            PoolLostError: if the head does not answer.
         """
-        if any(can_run(node, self._gpus) for node in self._ray.nodes()):
+        if any(can_run(node, self._gpus) for node in in_time(self._ray.nodes)):
             self.restart()
             return True
         now = time.monotonic()

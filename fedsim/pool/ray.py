@@ -33,7 +33,7 @@ from fedsim.core.checks import check_bool, check_optional_int, check_optional_nu
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, WorkerTimes, no_result
-from fedsim.pool.connection import can_grow, can_leave_failed_node, connect, import_ray
+from fedsim.pool.connection import can_grow, can_leave_failed_node, connect, import_ray, in_time
 from fedsim.pool.inline import InlinePool
 from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.ray_calls import TrainingCalls
@@ -154,7 +154,7 @@ class RayPool(Pool):
         self._connection = connect(ray, self.address, self.workers)
         self._actors, actors.used, self.why_no_workers = actors, self._used_workers, ""
         try:
-            actors.start(*self._requested_resources(ray.cluster_resources()))
+            actors.start(*self._requested_resources(in_time(ray.cluster_resources)))
             if self.device == "cpu":
                 self._inline.kernel = self.kernel  # a resumed run may have changed it
                 self._inline.open(problem, jobs, randomness)

@@ -22,7 +22,7 @@ from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.process.settings import process_settings
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import Pool
-from fedsim.pool.connection import can_grow, endpoints, is_reachable, own_node
+from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, own_node
 from fedsim.pool.nodes import NodeWait, can_run
 from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with, trials_of
 from fedsim.pool.raylet import RayletWatch
@@ -301,6 +301,9 @@ class Actors:
         if not all(map(is_reachable, self._endpoints)):
             raise PoolLostError("Ray has exited")
 
+    def _has_room(self) -> bool:
+        return any(can_run(node, self._gpus) for node in in_time(self.ray.nodes))
+
     def _check_workers(self) -> None:
         """Check that a worker runs or can start. Log a warning after :data:`QUIET_SECONDS` without a report.
 
@@ -317,12 +320,12 @@ class Actors:
                     return
             except ConfigError as error:
                 raise SimulationError(f"all Ray workers are lost, and {error}") from None
-        elif not started and quiet >= NO_ROOM_SECONDS and not any(can_run(n, self._gpus) for n in self.ray.nodes()):
+        elif not started and quiet >= NO_ROOM_SECONDS and not self._has_room():
             raise SimulationError(f"all Ray workers are lost, and for {quiet:.0f} s no node had a core for another")
         if quiet >= QUIET_SECONDS:
             self.last_report = time.monotonic()
             what = f"{started} Ray workers are training"
             if not started:
-                free = self.ray.available_resources().get("CPU", 0)
+                free = in_time(self.ray.available_resources).get("CPU", 0)
                 what = f"{len(self.handles)} workers wait for a core each, Ray has {free:g} free"
             logger.warning("no report from a Ray worker for %.0f s: %s", quiet, what)

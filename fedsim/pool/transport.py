@@ -167,7 +167,7 @@ def pack_with_code(value: Any, separate: Sequence[Tensor] = ()) -> Parts:
     cloudpickle: Any = import_module("ray.cloudpickle")
     modules = user_modules()
     # The user's modules may import others during the training, so workers also get the folders of the user's modules.
-    folders = [path for path in map(os.path.abspath, sys.path) if is_user_code(os.path.join(path, ""))]
+    folders = user_folders()
     for module in modules.values():
         cloudpickle.register_pickle_by_value(module)
     try:
@@ -186,6 +186,11 @@ def unpack_with_code(parts: Parts, separate: Sequence[Tensor] = ()) -> Any:
     # Added at the end, so that a file of the user cannot replace a library.
     sys.path += [folder for folder in folders if folder not in sys.path]
     return value
+
+
+def user_folders() -> list[str]:
+    """Return the absolute paths of the entries of ``sys.path`` that may have the user's modules."""
+    return [path for path in map(os.path.abspath, sys.path) if is_user_code(os.path.join(path, ""))]
 
 
 def user_modules() -> dict[str, ModuleType]:

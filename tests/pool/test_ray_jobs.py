@@ -170,3 +170,38 @@ def test_a_machine_that_is_no_node_gets_a_command_that_works(tmp_path: Path) -> 
         """,
         tmp_path,
     )
+
+
+TALK = """
+import os, time, warnings
+import fedsim
+
+class Talk(fedsim.LocalSGD):
+    def finish(self, ctx, x):
+        if "RAY_JOB_ID" in os.environ:
+            print("printed by a worker")
+            warnings.warn("warned by a worker")
+        time.sleep(0.5)
+        return super().finish(ctx, x)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("ray")
+def test_a_private_ray_starts_under_uv_and_shows_the_output_of_clients(tmp_path: Path) -> None:
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "paper"\nversion = "0.1"\n')
+    (tmp_path / "talk.py").write_text(TALK)
+    (tmp_path / "conf/local").mkdir(parents=True)
+    (tmp_path / "conf/local/talk.yaml").write_text("_target_: talk.Talk\n")
+    with (tmp_path / "images.bin").open("wb") as file:
+        file.truncate(600 * 2**20)  # more than Ray uploads
+    in_namespaces(
+        """
+        os.environ.update(UV_PROJECT_ENVIRONMENT=sys.prefix, UV_NO_SYNC="1", UV_OFFLINE="1")
+        settings = "problem=quadratic local=talk clients=2 cohort=2 rounds=6 pool=ray pool.workers=1"
+        status, output = shell(f"uv run fedsim run {settings}")
+        assert status == 0 and "printed by a worker" in output.splitlines(), output
+        assert "UserWarning: warned by a worker" in output, output
+        """,
+        tmp_path,
+    )
