@@ -25,6 +25,9 @@ __all__: list[str] = []
 
 _PLAIN = (type(None), bool, int, float, str)
 
+_HASHED = "#"
+"""Precedes the hash of a value with strings."""
+
 _MOST_VALUES = 200
 """A variable with more values, such as a vocabulary, is recorded as one hash."""
 
@@ -41,9 +44,18 @@ _noted: dict[str, _Noted] = {}
 
 
 def module_values() -> dict[str, str]:
-    """Return the plain values in the user's loaded modules and in their classes and objects, as texts by path."""
+    """Return the plain values in the user's loaded modules and in their classes and objects, as texts by path.
+
+    A string may be a password, so only its hash is returned.
+    """
     modules = user_modules().items()
-    return {path: reprlib.repr(each) for name, module in modules for path, each in _values(name, vars(module))}
+    return {path: _disguised(each) for name, module in modules for path, each in _values(name, vars(module))}
+
+
+def _disguised(value: Any) -> str:
+    if _has_text(value):
+        return _HASHED + values_sha256({"": value})[:16]
+    return _short(value)
 
 
 def imported_numbers() -> dict[str, dict[str, str]]:
@@ -112,17 +124,22 @@ def _ordinary(value: Any) -> Any:
 
 
 def lost_value(of_script: Mapping[str, str]) -> str:
-    """Return a warning if this process has another value than the :func:`module_values` of a script; else nothing.
+    """Return a warning if this process has other values than the :func:`module_values` of a script; else nothing.
 
     They are not sent to the runs, because a stored run would then count for any value.
     """
     own = module_values() if of_script else {}
-    return next(
-        (
-            f"{path} is {text} in your program, but {own[path]} in the runs, which import the file anew; make it a "
-            "setting of the sweep, or change the file"
-            for path, text in of_script.items()
-            if own.get(path, text) != text
-        ),
-        "",
-    )
+    paths = [path for path, text in of_script.items() if own.get(path, text) != text]
+    if not paths:
+        return ""
+    clauses, strings = list[str](), []
+    for path in paths:
+        if of_script[path].startswith(_HASHED) or own[path].startswith(_HASHED):
+            strings.append(path)
+        elif clauses:
+            clauses.append(f"{path} is {of_script[path]}, but {own[path]}")
+        else:
+            clauses.append(f"{path} is {of_script[path]} in your program, but {own[path]} in the runs")
+    if strings:
+        clauses.append(f"your program and the runs have different strings in {', '.join(strings)}")
+    return f"{'; '.join(clauses)}; runs import your files anew, so make such values settings, or change the files"
