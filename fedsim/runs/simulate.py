@@ -203,6 +203,8 @@ def simulate(
         # 4. Check that the run can be saved, and that its directory is free or has the run to continue.
         check_own_models(strategy, problem, checkpoint, out)
         check_final_state(strategy, checkpoint, out)
+        if check_identity := getattr(checkpoint, "_fedsim_check", None):
+            check_identity(identity, setup.resumed)
         if resume:
             output, identity = _plan_resume(output, sim, settings, identity, is_script=not choices)
         if not output.resume and output.path is not None:

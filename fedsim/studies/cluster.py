@@ -6,17 +6,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, PoolLostError
 from fedsim.pool.job import warn_if_temporary
-from fedsim.runs import print_warning
+from fedsim.problems.data_use import opening_lines
+from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.launch import folders_of
+from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import PlannedRun
-from fedsim.sweeps.cluster import ClusterRun, join, run_on_cluster
+from fedsim.sweeps.checks import print_about_data, print_alike_once
+from fedsim.sweeps.cluster import ClusterRuns, join
+from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import Action, next_action
+from fedsim.sweeps.members import Action, MemberRunner, next_action
+from fedsim.sweeps.stops import StoppedError
 
 
 @dataclass(frozen=True)
@@ -27,11 +31,13 @@ class ClusterLaunch:
         address: ``host:port`` of the cluster's head, or ``auto``.
         jobs: largest number of runs at a time; None for all that the cluster has cores for.
         verbose: print a line for each run that ends.
+        allow_changes: resume stopped runs although code or versions have changed.
     """
 
     address: str
     jobs: int | None
     verbose: bool = True
+    allow_changes: bool = False
     _joined: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
     """Has the address once it has worked. A later failure is then no mistake of the user."""
 
@@ -42,11 +48,12 @@ class ClusterLaunch:
 
         Raises:
             PoolLostError: if the cluster's head is gone.
+            StoppedError: at the end, if lost nodes or a full disk have stopped runs.
         """
         paths, index, inputs = folders_of(runs, folder), Index(folder, columns), Inputs()
         waiting = [
-            ClusterRun(paths[run.name], run.config, run.choices, run.overrides, pause=pause)
-            for run in _incomplete(runs, paths, inputs)
+            ClusterRun(paths[run.name], run.config, run.choices, run.overrides)
+            for run in _incomplete(continue_shorter(runs, paths, folder), paths, inputs)
         ]
         if not waiting:
             return
@@ -59,23 +66,27 @@ class ClusterLaunch:
             warn_if_temporary(folder)
             for run in waiting:
                 index.add(run.path.name, run.config, run.choices, "waiting")
-            run_on_cluster(waiting, index, inputs, self.jobs, self.verbose)
+            runner = MemberRunner(self.allow_changes, verbose=self.verbose, pause=pause, offers_redo=False)
+            cluster = ClusterRuns(runner, index, inputs, self.jobs, restarts=True)
+            cluster.run(waiting)
+        if cluster.stops:
+            raise StoppedError(cluster.stops, folder)
 
 
 def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path], inputs: Inputs) -> list[PlannedRun]:
     """Return the runs that must be made.
 
     Raises:
-        ConfigError: if a folder has a run on other data, or one that another process is writing.
+        ConfigError: if a folder has a run on other data.
     """
-    incomplete = []
+    incomplete, doubts, about_data = [], list[str](), dict[str, None]()
     for run in runs:
-        assembly, path = Assembly({**run.config, "out": None}, run.choices), paths[run.name]
-        action = next_action(
-            assembly, path, allow_changes=True, data=inputs.of(run.config, run.choices), warn=print_warning
-        )
-        if action is Action.WAIT:
-            raise ConfigError(f"{path}: is being run by another process; wait for it, or give another out")
-        if action is not Action.SKIP:
+        assembly, path = inputs.assembly(run.config, run.choices), paths[run.name]
+        data = inputs.data_of(assembly)
+        about_data |= dict.fromkeys(opening_lines(assembly.problem))
+        # Only its node can tell whether a stopped run can go on there.
+        if next_action(assembly, path, allow_changes=True, data=data, warn=doubts.append) is not Action.SKIP:
             incomplete.append(run)
+    print_about_data(list(about_data), LiveProgress(""))
+    print_alike_once(doubts)
     return incomplete

@@ -65,10 +65,8 @@ def _intents(
     """Yield the intent for each run of a stage, by the checks of its launcher."""
     on_cluster, runs = isinstance(stages.launch, ClusterLaunch), stage.placed()
     runner = MemberRunner(stages.allow_changes or on_cluster, offers_redo=False)
-    doubts, longer = list[str](), set()
-    if not on_cluster:
-        paths = {path.name: path for path in runs}
-        longer = {run.name for run, _ in shorter_runs([*runs.values()], paths, stage.folder)}
+    doubts, paths = list[str](), {path.name: path for path in runs}
+    longer = {run.name for run, _ in shorter_runs([*runs.values()], paths, stage.folder)}
     statuses = statuses_of(filter(None, map(cache.location, runs)))
     for path, run in runs.items():
         location = cache.location(path)

@@ -10,7 +10,9 @@ from pathlib import Path
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError
+from fedsim.core.repeats import is_new
 from fedsim.runs import print_warning
+from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.memory import check_memory
 from fedsim.runs.preparation.prepare import prepare
 from fedsim.runs.provenance.ingredients import Difference
@@ -128,6 +130,13 @@ class RunChecks(Inputs):
                 redo.returning[path] = earlier.path
                 return earlier.path
         return None if stored else path
+
+
+def print_about_data(lines: Sequence[str], progress: LiveProgress) -> None:
+    """Print the opening lines of all runs' problems, once for a command. Studies and searches launch repeatedly."""
+    if is_new("\n".join(lines)):
+        for line in lines:
+            progress.print(line)
 
 
 def print_alike_once(lines: Sequence[str]) -> None:

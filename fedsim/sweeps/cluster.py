@@ -1,49 +1,47 @@
 """Makes the runs of a sweep or a study on a Ray cluster, each on one core, or one core and GPU, of any node.
 
-The nodes need no common file system: a run is written to a temporary folder of its node, and returned when it is
-complete or paused. A paused run is sent out again with its files, but one that is interrupted starts again. A run is
-rejected if its node had other code of the user, or other data.
+A node that shares the command's folder works in it. Another node works in a temporary folder: it gets the files of a
+stored run, and returns them when the run is complete or paused.
+
+The command repeats lost tasks itself. Ray would repeat them with their first arguments, that is, with ``overwrite`` and
+without the newest checkpoint.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import shutil
-import tempfile
+import sys
 import time
-from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import ConfigError, FedsimError, Interrupted, PoolLostError, error_text
-from fedsim.core.files import read_yaml, shown, yaml_text
-from fedsim.core.process.settings import adopt_settings, process_settings
-from fedsim.core.process.threads import limit_threads
-from fedsim.core.repeats import keep_for_run, print_for_a_run, run_warnings, shown_by
-from fedsim.core.snapshot import Snapshot, adopt_snapshot, current_snapshot
-from fedsim.legacy.old_runs.sweeps import Readings
-from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, is_reachable
-from fedsim.pool.nodes import NodeWait
-from fedsim.runs import Run, load
-from fedsim.runs.loading import IDENTITY_FILE
+from fedsim.core.errors import ConfigError, PoolLostError, error_text
+from fedsim.core.process import SignalHandler
+from fedsim.core.repeats import is_new, print_for_a_run
+from fedsim.pool.connection import connect, endpoints, head_answers, import_ray, in_time, is_reachable
+from fedsim.pool.nodes import NodeWait, is_running, was_preempted
+from fedsim.runs import load, print_warning
 from fedsim.runs.monitoring.progress import LiveProgress, time_left
-from fedsim.runs.parts import named_code
 from fedsim.runs.pause_marks import pause_status
-from fedsim.runs.provenance.code.given_code import GivenCode, given_code, receive
-from fedsim.runs.provenance.ingredients import THE_DATA, Difference
+from fedsim.runs.provenance.ingredients import warn_of_values
 from fedsim.runs.results import format_seconds
-from fedsim.runs.storage.pause import Pause, PausedError
+from fedsim.runs.storage.recompute import home
+from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import Action, next_action
-from fedsim.sweeps.stops import Stop, StoppedError
+from fedsim.sweeps.members import MemberRunner, print_once
+from fedsim.sweeps.node_run import Command, Ended, Started, run_on_node
+from fedsim.sweeps.run_process import needs_own_process
+from fedsim.sweeps.shared_folder import offering
+from fedsim.sweeps.stops import Stop
 
 __all__: list[str] = []
+
+POLL_SECONDS = 0.5
+"""Longest time until the command notices a signal, or that a locked run is free."""
 
 CHECK_SECONDS = 5.0
 """Time between two checks of the cluster's head."""
@@ -51,31 +49,13 @@ CHECK_SECONDS = 5.0
 CHECKS = 3
 """Number of failed checks in a row after which the head counts as gone."""
 
+SHUTDOWN_SECONDS = 2.0
+"""Time between the end of a worker and the check of its node. A node that shuts down may end its workers first."""
 
-class ClusterRun(NamedTuple):
-    """The folder of a run, its configuration as plain values, the choice in each group, and its overrides."""
-
-    path: Path
-    config: Mapping[str, Any]
-    choices: Mapping[str, str]
-    overrides: Sequence[str] = ()
-    early_warnings: Sequence[str] = ()
-    """Those from the composition of its settings."""
-    pause: Pause | None = None
-
-    def paused_files(self) -> dict[str, bytes]:
-        """Return the files from which the run goes on; none if it starts anew."""
-        if self.config["overwrite"] or not pause_status(self.path):
-            return {}
-        return _read_files(self.path)
-
-    @property
-    def gpus(self) -> int:
-        """How many GPUs the run reserves; raises a ConfigError if it names a GPU."""
-        device = self.config["pool"].get("device", "cpu")
-        if device not in ("cpu", "cuda", "cuda:0"):
-            raise ConfigError(f"pool.device={device}: a cluster gives each run a GPU of its own; use pool.device=cuda")
-        return int(device != "cpu")
+NOT_SHARED = (
+    "a node does not share the folder of the results, so its runs start again if they are interrupted; to keep their "
+    "checkpoints, give an out that all nodes mount at the same path, writable by your user and with file locks"
+)
 
 
 def join(address: str) -> contextlib.ExitStack:
@@ -86,208 +66,241 @@ def join(address: str) -> contextlib.ExitStack:
         raise ConfigError(str(error).removeprefix("pool.").removeprefix("pool=ray: ")) from None
 
 
-def run_on_cluster(
-    runs: Sequence[ClusterRun], index: Index, inputs: Inputs, jobs: int | None, verbose: bool
-) -> list[ClusterRun]:
-    """Make runs as tasks of the connected Ray, and return those that have failed.
+class ClusterRuns:
+    """Executes runs as tasks of the connected Ray.
 
     Args:
-        runs: the runs. A complete one replaces what its folder has.
-        index: has a row for each.
-        inputs: what they must have read.
+        runner: executes each run on its node.
+        index: has a row for each run.
+        inputs: what the runs must read.
         jobs: largest number of runs at a time; None for all, for which an autoscaler adds nodes.
-        verbose: print a line for each run that ends.
+        restarts: whether a run that its node cannot continue starts again; otherwise it is left to the caller.
 
-    Raises:
-        ConfigError: if the cluster gets no node for a run in time.
-        PoolLostError: if the cluster's head is gone.
-        StoppedError: at the end, if a signal or a full disk has stopped a run on its node.
+    Attributes:
+        failed: the runs that have failed.
+        stops: the runs that lost nodes or a full disk have stopped, by folder.
+        left: the runs that are left to the caller.
     """
-    ray, waiting, ends = import_ray(), deque(runs), _Ends(inputs, verbose)
-    nodes = {gpus: NodeWait(ray, gpus) for gpus in {run.gpus for run in runs}}
-    if waiting:
-        nodes[waiting[0].gpus].has_node()  # says at once that the first run must wait
-    tasks = {fresh: ray.remote(num_cpus=1, max_calls=int(fresh))(_run_with_warnings) for fresh in (False, True)}
-    surroundings = os.getcwd(), given_code(), process_settings(), inputs.readings
-    head, (_, this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
-    running: dict[Any, ClusterRun] = {}
-    began, status = time.monotonic(), f"0 of {len(runs)} ended"
-    with LiveProgress(index.folder.name) as progress:
-        try:
-            while waiting or running:
-                while waiting and (jobs is None or len(running) < jobs):
-                    run = waiting.popleft()
-                    # A process keeps the GPUs that it has seen first, and the user's modules although their files may
-                    # have changed.
-                    fresh = 1 in nodes or any(not name.startswith("fedsim.") for _, name in named_code(run.config))
-                    task = tasks[fresh].options(num_gpus=run.gpus)
-                    arguments = (
-                        run.config,
-                        run.choices,
-                        *surroundings,
-                        run.pause,
-                        run.paused_files(),
-                        current_snapshot(),
-                    )
-                    running[task.remote(run.early_warnings, *arguments)] = run
-                index.write()
-                ended = len(runs) - len(waiting) - len(running)
-                while not (done := ray.wait(list(running), num_returns=1, timeout=CHECK_SECONDS)[0]):
-                    _check_head(head, this_node)
-                    for gpus in {run.gpus for run in running.values()}:
-                        nodes[gpus].has_node()
-                    progress.show(ended / len(runs), status)
-                result, warned = _result(ray, done[0], head, this_node)
-                for text, topic in warned.items():
-                    print_for_a_run(text, topic, verbose)
-                run = running.pop(done[0])
-                nodes[run.gpus].restart()
-                index.set(run.path.name, status=ends.add(run, result))
-                status = f"{ended + 1} of {len(runs)} ended"
-                # Nodes do not report the progress within a run, so the pace is that of the ended runs alone.
-                if seconds := time_left(time.monotonic() - began, ended + 1, len(runs)):
-                    status += f" · up to {format_seconds(seconds)} left"
-                progress.show((ended + 1) / len(runs), status)
-        finally:
-            index.write()
-            for each in running:
-                ray.cancel(each, force=True)
-    if ends.stops:
-        raise StoppedError(ends.stops, index.folder)
-    return ends.failed
 
-
-class _Ends:
-    """The runs that nodes have returned; arguments as for :func:`run_on_cluster`."""
-
-    def __init__(self, inputs: Inputs, verbose: bool) -> None:
-        self._inputs, self._verbose = inputs, verbose
+    def __init__(self, runner: MemberRunner, index: Index, inputs: Inputs, jobs: int | None, restarts: bool) -> None:
+        self._runner, self._index, self._inputs, self._jobs, self._restarts = runner, index, inputs, jobs, restarts
         self.failed: list[ClusterRun] = []
         self.stops: dict[Path, Stop] = {}
+        self.left: list[ClusterRun] = []
+        self._ray = ray = import_ray()
+        self._head, (_, self._this_node) = ray.get_runtime_context().gcs_address, endpoints(ray)
+        self._retries = int(os.environ.get("RAY_TASK_MAX_RETRIES", 3))  # Ray's variable and default
+        self._tasks = {
+            fresh: ray.remote(num_cpus=1, max_calls=int(fresh), max_retries=0)(run_on_node) for fresh in (False, True)
+        }
+        self._waiting: list[ClusterRun] = []
+        self._running: dict[Any, ClusterRun] = {}
+        self._node_waits: dict[int, NodeWait] = {}
+        self._next_check = 0.0
+        self._sends_files = False
 
-    def add(self, run: ClusterRun, result: Mapping[str, bytes] | Failure) -> str:
-        """Keep the result of a run, and return its status."""
-        if isinstance(result, Failure) and result.stop:
-            self.stops[run.path] = result.stop
-            return "stopped"
-        if not _receive(result, run, self._inputs):
-            self.failed.append(run)
-            return "failed"
-        if self._verbose:
-            print(load(run.path).describe())
-        return pause_status(run.path) or "complete"
+    def run(self, runs: Sequence[ClusterRun]) -> None:
+        """Return when each run is complete, paused, or in one of the attributes.
 
+        Raises:
+            ConfigError: if the cluster gets no node for a run in time.
+            PoolLostError: if the cluster's head is gone.
+            Interrupted: after a signal, when the runs in the shared folder are saved.
+        """
+        self._waiting = list(runs)
+        self._node_waits = {gpus: NodeWait(self._ray, gpus) for gpus in {run.gpus for run in runs}}
+        began = time.monotonic()
+        with SignalHandler() as signals, self._command() as command, LiveProgress(self._index.folder.name) as progress:
+            while self._waiting or self._running:
+                for run in self._startable():
+                    signals.check()
+                    self._submit(run, command)
+                self._check_cluster()
+                self._handle_results()
+                signals.check()
+                ended = len(runs) - len(self._waiting) - len(self._running)
+                status = f"{ended} of {len(runs)} ended"
+                # Nodes do not report the progress within a run, so the pace is that of the ended runs alone.
+                if ended and (seconds := time_left(time.monotonic() - began, ended, len(runs))):
+                    status += f" · up to {format_seconds(seconds)} left"
+                progress.show(ended / len(runs), status)
 
-def _check_head(head: str, this_node: tuple[str, int]) -> None:
-    """Raise a :class:`PoolLostError` if the cluster does not answer. Ray itself would wait for it forever."""
-    for attempt in range(CHECKS):
-        time.sleep(CHECK_SECONDS if attempt else 0)
-        if head_answers(head) and is_reachable(this_node):
+    @contextlib.contextmanager
+    def _command(self) -> Iterator[Any]:
+        """Yield Ray's reference to the :class:`Command`, which has a script's data. No task outlives the block."""
+        self._index.write()
+        try:
+            with offering(self._index.folder) as lock:
+                yield self._ray.put(Command(self._runner, lock))
+        finally:
+            for task, run in self._running.items():
+                self._index.set(run.path.name, status="waiting")  # unless its folder has a stopped run
+                self._ray.cancel(task, force=True)
+            self._index.write()
+
+    def _startable(self) -> Iterator[ClusterRun]:
+        """Take from the queue the runs that may start now."""
+        if any(run.runs_alone for run in self._running.values()):
             return
-    raise PoolLostError(f"the Ray cluster at {head} is gone")
+        for run in list(self._waiting):
+            if self._jobs is not None and len(self._running) >= self._jobs:
+                return
+            if not (run.runs_alone and self._running) and not run.is_locked():
+                self._waiting.remove(run)
+                yield run
+                if run.runs_alone:
+                    return
 
-
-def _other_inputs(run: ClusterRun, manifest: Mapping[str, Any], inputs: Inputs) -> list[str]:
-    """Return what was different on the node that has made a run, given its manifest."""
-    difference = Difference(Run(None, dict(run.config), dict(manifest)), inputs.planned(run.config, run.choices))
-    # Data that are computed from the seed may have other last bits on another processor.
-    if difference.has_other_data or (not difference.has_other_processor and difference.draws_other_data):
-        return [*difference.edits, THE_DATA]
-    return difference.edits
-
-
-class _Returned(NamedTuple):
-    """The result of :func:`_run_on_node`, and the topic of each warning of the run, by text."""
-
-    files: dict[str, bytes] | Failure
-    warnings: Mapping[str, str]
-
-
-def _run_with_warnings(early_warnings: Sequence[str], *arguments: Any) -> _Returned:
-    """Call :func:`_run_on_node`. The driver prints the warnings, because the output of nodes is not shown."""
-    with run_warnings() as warned, shown_by(lambda _: None):
-        for text in early_warnings:
-            keep_for_run(text)
-        return _Returned(_run_on_node(*arguments), warned)
-
-
-def _run_on_node(
-    config: Mapping[str, Any], choices: Mapping[str, str], start_folder: str, code: GivenCode | None = None,
-    settings: Mapping[str, Any] | None = None, readings: Readings | None = None, pause: Pause | None = None,
-    paused_files: Mapping[str, bytes] | None = None, snapshot: Snapshot | None = None,
-) -> dict[str, bytes] | Failure:  # fmt: skip
-    """Make a run, and return the content of its files by relative path; or its error."""
-    limit_threads(1)  # the task has reserved one core
-    with contextlib.suppress(OSError):  # only runs with the user's data or code need the folder
-        os.chdir(start_folder)
-    adopt_settings(settings or {})
-    adopt_snapshot(snapshot)
-    receive(code)
-    with tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
-        out = Path(temporary, "run")
+    def _submit(self, run: ClusterRun, command: Any) -> None:
         try:
-            assembly = Assembly({**config, "out": str(out)}, choices)
-            (readings or Readings()).choose(assembly, None)
-            assembly.checkpoint._fedsim_pause = pause
-            resume = False
-            if paused_files:
-                _write_files(out, paused_files)
-                resume = next_action(assembly, out, allow_changes=False) is Action.RESUME
-                assembly.overwrite = not resume
-            with contextlib.suppress(PausedError):
-                assembly.run(resume=resume)
-        except Interrupted:
-            return Failure("interrupted", stop=Stop("a signal on its node"))
-        except Exception as error:  # user code may raise anything
-            return Failure.of(error)
-        return _read_files(out)
+            job = run.job(self._inputs, self._sends_files)
+        except Exception as error:  # the user's code may draw the data, and fail for one seed
+            self._fail(run, Failure.of(error))
+            return
+        fresh = 1 in self._node_waits or needs_own_process(run.config)  # a process keeps the GPUs that it saw first
+        run.node = None
+        self._running[self._tasks[fresh].options(num_gpus=run.gpus).remote(command, job)] = run
 
+    def _check_cluster(self) -> None:
+        if time.monotonic() >= self._next_check:
+            self._check_head()
+            for gpus in {run.gpus for run in self._running.values()}:
+                self._node_waits[gpus].has_node()
+            self._next_check = time.monotonic() + CHECK_SECONDS
 
-def _read_files(folder: Path) -> dict[str, bytes]:
-    files = [each for each in folder.rglob("*") if each.is_file() and not each.is_symlink()]
-    return {str(each.relative_to(folder)): each.read_bytes() for each in files}
+    def _check_head(self) -> None:
+        """Raise a :class:`PoolLostError` if the cluster does not answer. Ray itself would wait for it forever."""
+        for attempt in range(CHECKS):
+            time.sleep(CHECK_SECONDS if attempt else 0)
+            if head_answers(self._head) and is_reachable(self._this_node):
+                return
+        raise PoolLostError(f"the Ray cluster at {self._head} is gone")
 
+    # ---- results of tasks -------------------------------------------------------------------------
 
-def _write_files(folder: Path, files: Mapping[str, bytes]) -> None:
-    for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
+    def _handle_results(self) -> None:
+        """Wait at most :data:`POLL_SECONDS` for results of tasks, and handle all that have arrived."""
+        tasks, broken = list(self._running), dict[ClusterRun, Exception | None]()
+        if not tasks:
+            if self._waiting:
+                print_once(f"{self._index.folder}: waiting for runs that other processes have locked")
+            time.sleep(POLL_SECONDS)
+            return
+        if not self._ray.wait(tasks, timeout=POLL_SECONDS)[0]:
+            return
+        for task in self._ray.wait(tasks, num_returns=len(tasks), timeout=0)[0]:
+            result = self._fetch(next(task))
+            if isinstance(result, Started):
+                self._on_start(self._running[task], result)
+                continue
+            run = self._running.pop(task)
+            self._index.set(run.path.name, status="waiting")
+            if isinstance(result, Exception):
+                broken[run] = result
+            elif result.was_interrupted:
+                broken[run] = None
+            else:
+                self._on_end(run, result)
+        if broken:
+            time.sleep(SHUTDOWN_SECONDS)
+            self._check_head()  # without a head, all tasks fail
+            nodes = {each["NodeID"]: each for each in in_time(self._ray.nodes)}
+            for run, error in broken.items():
+                self._on_broken(run, error, nodes.get(run.node))
+        self._index.write_if_due()
 
+    def _fetch(self, reference: Any) -> Started | Ended | Exception:
+        while True:
+            try:
+                result: Started | Ended = self._ray.get(reference, timeout=CHECK_SECONDS)
+            except self._ray.exceptions.GetTimeoutError:  # large files take time to arrive
+                self._check_head()
+            except self._ray.exceptions.RayError as error:
+                return error  # type: ignore[no-any-return]
+            else:
+                return result
 
-def _result(ray: Any, task: Any, head: str, this_node: tuple[str, int]) -> _Returned:
-    """Return the result of a task that has ended; other arguments as for ``_check_head``."""
-    while True:
-        try:
-            returned: _Returned = ray.get(task, timeout=CHECK_SECONDS)
-        except ray.exceptions.RayError as error:
-            _check_head(head, this_node)  # without a head, all tasks fail
-            if not isinstance(error, ray.exceptions.GetTimeoutError):  # large files take time to arrive
-                return _Returned(Failure(error_text(getattr(error, "cause", error))), {})
-        else:
-            return returned
+    def _on_start(self, run: ClusterRun, started: Started) -> None:
+        run.node = started.node
+        self._node_waits[run.gpus].restart()
+        self._index.set(run.path.name, status="running")
+        if not started.shares_folder:
+            self._sends_files = True
+            print_once(NOT_SHARED)
 
-
-def _receive(files: Mapping[str, bytes] | Failure, run: ClusterRun, inputs: Inputs) -> bool:
-    """Write the result of :func:`_run_on_node`, all files or none; return whether the run is complete or paused."""
-    path = run.path
-    if not isinstance(files, Failure):
-        manifest = json.loads(files.get("manifest.json") or files[IDENTITY_FILE])
-        if others := _other_inputs(run, manifest, inputs):
-            files = Failure(
-                f"is rejected, because its node has another version of {', '.join(others)}; copy yours to all nodes"
+    def _on_end(self, run: ClusterRun, ended: Ended) -> None:
+        _print_warnings(ended, self._runner.verbose)
+        if ended.is_postponed or (ended.files and run.is_taken()):
+            self._waiting.append(run)
+        elif ended.changed is not None and not self._restarts:
+            self.left.append(run)
+        elif ended.changed is not None:
+            print_warning(
+                f"{run.path.name}: starts again, because its node cannot continue it ({ended.changed}); its checkpoint "
+                "stays until the new run replaces it, and --allow-changes would continue it"
             )
-    if isinstance(files, Failure):
-        report_failure(path, files, run.overrides, run.choices["pool"])
-        return False
-    try:
-        with tempfile.TemporaryDirectory(prefix=".draft-", dir=path.parent) as temporary:
-            draft = Path(temporary, "run")
-            _write_files(draft, files)
-            config = {**read_yaml(draft / "config.yaml"), "out": shown(path)}
-            (draft / "config.yaml").write_text(yaml_text(config), encoding="utf-8")
-            if path.exists():  # the caller has checked that it holds a run which may be replaced
-                shutil.rmtree(path)
-            draft.rename(path)
-    except OSError as error:
-        raise FedsimError(f"{path}: cannot be written: {error.strerror or error}") from None
-    return True
+            run.anew = True
+            self._waiting.insert(0, run)
+        elif failure := ended.failure or run.receive(ended, self._inputs):
+            self._fail(run, failure)
+        else:
+            path = home(run.path)
+            if path == run.path:
+                self._index.set(path.name, status=pause_status(path) or "complete")
+            if self._runner.verbose and not pause_status(path):
+                print(load(path).describe())
+
+    def _on_broken(self, run: ClusterRun, error: Exception | None, node: Any) -> None:
+        """Handle a task that has ended with an error of Ray, or else by a signal. ``node`` is from ``ray.nodes()``."""
+        errors = self._ray.exceptions
+        if isinstance(error, errors.OutOfMemoryError):
+            self._on_full_memory(run)
+        elif isinstance(error, errors.WorkerCrashedError) and node and is_running(node):
+            self._on_killed(run, "its process was killed or has exited")
+        elif isinstance(error, errors.RayTaskError | errors.RuntimeEnvSetupError):
+            self._fail(run, Failure(error_text(getattr(error, "cause", error))))
+        else:
+            if not (node and was_preempted(node)):  # Ray does not count these either
+                run.lost_nodes += 1
+            if 0 <= self._retries < run.lost_nodes:
+                self._fail(run, Failure("", stop=Stop("nodes were lost more often than RAY_TASK_MAX_RETRIES allows")))
+            else:
+                print_warning(f"{run.path.name}: its node was lost or has stopped it; it is tried again")
+                self._waiting.insert(0, run)
+
+    def _on_full_memory(self, run: ClusterRun) -> None:
+        """Repeat a run that Ray's memory monitor has killed. Other runs may be the cause, so fewer get to run."""
+        if others := sum(each.node is not None for each in self._running.values()):
+            print_warning(f"{run.path.name}: its node ran out of memory; it is tried again with --jobs {others}")
+            self._jobs = min(others, self._jobs or others)
+            self._waiting.append(run)
+        else:
+            self._on_killed(run, "its node ran out of memory")
+
+    def _on_killed(self, run: ClusterRun, reason: str) -> None:
+        if run.runs_alone:
+            self._fail(run, Failure(reason))
+            return
+        run.crashes += 1
+        how = "once more, alone" if run.runs_alone else "again"
+        print_warning(f"{run.path.name}: {reason}; it is tried {how}")
+        self._waiting.append(run)
+
+    def _fail(self, run: ClusterRun, failure: Failure) -> None:
+        """Record a run that gets no further attempt as stopped or failed."""
+        if failure.stop:
+            self.stops[run.path] = failure.stop
+        else:
+            self.failed.append(run)
+            report_failure(run.path, failure, run.overrides, run.choices["pool"])
+        self._index.set(run.path.name, status="stopped" if failure.stop else "failed")
+
+
+def _print_warnings(ended: Ended, verbose: bool) -> None:
+    for text, topic in ended.logged.items():
+        print_for_a_run(text, topic, verbose)
+    for line in ended.printed:
+        print_once(line)
+    for message in filter(is_new, ended.python_warnings):
+        sys.stderr.write(ended.python_warnings[message])
+    warn_of_values(ended.values)

@@ -41,10 +41,11 @@ from fedsim.runs.provenance.identity import (
     data_path,
 )
 from fedsim.runs.provenance.ingredients import Difference, warn_of_values
+from fedsim.runs.storage.checkpoint import IdentityCheck
 from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.runs.storage.recompute import announce, predecessor
-from fedsim.runs.storage.resuming import only_limits
+from fedsim.runs.storage.resuming import ChangedError, only_limits
 from fedsim.sweeps.inputs import Planned, data_key
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.outdated import Redo
@@ -203,9 +204,10 @@ def _resume_or_replace(
             if not any(path.glob("checkpoint/checkpoint-*")):  # a resume would start from the beginning, too
                 return Action.REPLACE
             raise OtherProcessorError(path, changed)
-        raise ConfigError(
+        raise ChangedError(
             f"{path}: code or versions have changed since it was started ({changed}); to continue it "
-            f"nevertheless, add --allow-changes; to start it again, delete it{advice}"
+            f"nevertheless, add --allow-changes; to start it again, delete it{advice}",
+            changed,
         )
     if assembly.strategy.no_checkpoint_reason is not None:
         warn(f"{path}: starts again, because {assembly.strategy.no_checkpoint_reason}")
@@ -218,6 +220,12 @@ def run_folder(path: Path, hydra: Any, overwrite: bool) -> Path:
     if hydra.runtime.choices["hydra/launcher"] != "fedsim" and has_default_name(hydra) and not overwrite:
         return path.with_name(prefixed(method_prefix(path.parent, path.name, choice_names(hydra)), path.name))
     return path
+
+
+def print_once(line: str) -> None:
+    """Print a warning, unless the command has done so."""
+    if is_new(line):
+        print_warning(line)
 
 
 WAIT_SECONDS = 1.0
@@ -240,7 +248,7 @@ class Outcome(NamedTuple):
 
 @dataclass
 class MemberRunner:
-    """Executes a run with each call. Hydra's launchers call this object in the process of the run.
+    """Executes a run with each call. Launchers and the nodes of a cluster call it in the process of the run.
 
     Attributes:
         allow_changes: resume a stopped run although code or versions of libraries have changed.
@@ -260,6 +268,8 @@ class MemberRunner:
         early_warnings: those from the composition of each run's settings, for its ``run.log``.
         pause: where a study halts the runs; None to let them finish.
         offers_redo: whether the command has the flag ``--redo``. A study does not.
+        warn: prints the warning about ``values``.
+        check_identity: may reject a prepared run before any file is written or deleted.
     """
 
     allow_changes: bool = False
@@ -279,6 +289,8 @@ class MemberRunner:
     early_warnings: dict[MemberKey, Sequence[str]] = field(default_factory=dict)
     pause: Pause | None = None
     offers_redo: bool = True
+    warn: Warn = print_once
+    check_identity: IdentityCheck | None = None
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Call :meth:`run` for the present job of Hydra.
@@ -333,10 +345,12 @@ class MemberRunner:
                 continue
             assembly.overwrite = action is Action.REPLACE
             assembly.checkpoint._fedsim_pause = self.pause
+            assembly.checkpoint._fedsim_check = self.check_identity
             try:
                 with with_shared_data(assembly):
                     run = assembly.run(observer, resume=action is Action.RESUME, allow_changes=self.allow_changes)
             except PausedError:
+                self._warn_of_values()
                 return None
             except ConfigError:
                 # Another process may have started the run after `next_action` had read its folder. Then the next
@@ -345,13 +359,16 @@ class MemberRunner:
                 if values["overwrite"] or next_action(assembly, path, self.allow_changes) is action:
                     raise
                 continue
-            if (warning := lost_value(self.values)) and is_new(warning):
-                print_warning(warning)
+            self._warn_of_values()
             if self.verbose:
                 print(run.describe())
             path = run.path or path  # a run of an earlier release may have been computed again in another folder
             break
         return Objective.of(assembly).score(load(path)) if is_search else None
+
+    def _warn_of_values(self) -> None:
+        if warning := lost_value(self.values):
+            self.warn(warning)
 
 
 class Objective(NamedTuple):

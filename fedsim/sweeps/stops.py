@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.core.errors import FedsimError
 from fedsim.core.files import DISK_FULL_ERRORS, shown
 from fedsim.core.shell import override
+from fedsim.runs.storage.resuming import ChangedError
 
 __all__: list[str] = []
 
@@ -20,13 +21,14 @@ class Stop(NamedTuple):
     needs_processor: bool = False
 
 
-class OtherProcessorError(ConfigError):
+class OtherProcessorError(ChangedError):
     """A stopped run began on another processor, and nothing else has changed. ``changed`` names the differences."""
 
     def __init__(self, path: Path, changed: str = "") -> None:
         super().__init__(
             f"{path}: began on another processor ({changed}); continue it on a node of that kind (in Slurm: "
-            "--constraint), or delete it to start again"
+            "--constraint), or delete it to start again",
+            changed,
         )
         self.stop = Stop(changed, needs_processor=True)
 

@@ -25,14 +25,14 @@ __all__: list[str] = []
 
 
 @contextlib.contextmanager
-def temporary_folder(prefix: str) -> Iterator[Path]:
+def temporary_folder(prefix: str, parent: Path | None = None) -> Iterator[Path]:
     """Delete this user's abandoned folders with the prefix, and yield a new one, which is deleted after the block."""
     name = f"lock-{socket.gethostname()}"
-    for folder in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
+    for folder in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*"):
         with contextlib.suppress(OSError):  # also for a folder without the file, whose command may still run
             if fcntl is not None and folder.lstat().st_uid == os.getuid() and not folder.is_symlink():
                 _delete_if_abandoned(folder, name)
-    with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as path:
+    with tempfile.TemporaryDirectory(prefix=prefix, dir=parent, ignore_cleanup_errors=True) as path:
         draft = Path(path, "lock")
         with draft.open("w") as file:
             with contextlib.suppress(OSError):  # without locks, the folder stays after a kill

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 from rich.console import Console
+from support.nodes import returned_by_a_node
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import user_traceback
 from fedsim.runs.monitoring.progress import LiveProgress
-from fedsim.sweeps import cluster as on_cluster
 
 CODE = """import fedsim
 from fedsim.strategies.fedavg import FedAvg
@@ -90,10 +90,8 @@ def test_frames_survive_pickling() -> None:
     assert lines_in(user_traceback(pickle.loads(pickle.dumps(caught.value)))) == [7, 4]
 
 
-def test_a_run_on_a_cluster_returns_her_frames(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(on_cluster, "limit_threads", lambda _: None)
-    run = on_cluster.ClusterRun(Path("member"), *compose_command(WORDS, ""))
-    assert not on_cluster._receive(on_cluster._run_on_node(run.config, run.choices, "."), run, on_cluster.Inputs())
+def test_a_run_on_a_cluster_returns_her_frames(capsys: Any) -> None:
+    assert not returned_by_a_node(Path("member"), *compose_command(WORDS, ""))
     assert lines_in(capsys.readouterr().err) == [7, 4]
 
 

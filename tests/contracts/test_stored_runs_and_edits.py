@@ -16,7 +16,8 @@ from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
 from fedsim.core.repeats import shown_texts
 from fedsim.studies import StudyResult
-from fedsim.sweeps import cluster
+from fedsim.sweeps import node_run
+from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.inputs import Inputs
 
 FILES = {
@@ -76,8 +77,15 @@ def study():
 
 
 def returned_by_a_node():
-    run = cluster.ClusterRun(Path("returned"), *compose_run(WORDS, Path.cwd()))
-    return 0 if cluster._receive(cluster._read_files(Path("complete/run")), run, Inputs()) else 2
+    """The stored run stands for one of a node that lacks the edit. It is checked before its start and after its end."""
+    run, inputs = ClusterRun(Path("returned"), *compose_run(WORDS, Path.cwd())), Inputs()
+    ended = node_run.Ended(files=node_run.read_files(Path("complete/run")), name="returned")
+    try:
+        node_run._compare(run.job(inputs, False), ended, fedsim.load("complete/run").manifest, None)
+    except fedsim.ConfigError as error:
+        print(error, file=sys.stderr)
+        return 2
+    return 2 if run.receive(ended, inputs) else 0
 
 
 COMMANDS = {

@@ -22,9 +22,11 @@ from fedsim.core.repeats import run_warnings
 from fedsim.flower.launch import local
 from fedsim.flower.messages import DeploymentSettings
 from fedsim.flower.server.attendance import Attendance
-from fedsim.sweeps.cluster import ClusterRun, run_on_cluster
+from fedsim.sweeps.cluster import ClusterRuns
+from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.index import Index
 from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.members import MemberRunner
 
 CODE = """import os
 from fedsim.core.errors import warn_once
@@ -70,7 +72,8 @@ def node(out):
     out.mkdir()
     one, index = ClusterRun(out / "run", *compose_command(WORDS, "")), Index(out, [])
     index.add("run", one.config, one.choices, "waiting")
-    assert not run_on_cluster([one], index, Inputs(), None, False)
+    ClusterRuns(MemberRunner(verbose=False), index, Inputs(), None, restarts=True).run([one])
+    assert (one.path / "manifest.json").exists()
 
 
 def deploy(out):

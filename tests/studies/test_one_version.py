@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import shlex
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 import yaml
+from support.nodes import returned_by_a_node
 
 import fedsim
 from fedsim.configuration.assemble import Assembly
@@ -22,7 +22,11 @@ from fedsim.studies import StudyResult
 from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch, folders_of
 from fedsim.studies.plan import Plan, PlannedRun
-from fedsim.sweeps import cluster
+from fedsim.sweeps.cluster_run import ClusterRun
+from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.node_run import Command, execute, read_files
+from fedsim.sweeps.shared_folder import offering
 
 METHOD = """
 import fedsim
@@ -123,17 +127,17 @@ def test_runs_of_another_fedsim_are_kept_with_a_warning() -> None:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "named"), [("edited_parts/rates.py", "rates.py"), ("rows.csv", "the data")])
-def test_a_run_from_a_node_with_other_files_is_rejected(
-    name: str, named: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    plan = Plan(read_study(study(), {}), [], trust=True, rerun=False)
-    (run,) = plan.runs(plan.study.methods[0], {}, [0])
-    files = cluster._run_on_node(run.config, run.choices, os.getcwd())
-    assert cluster._receive(files, cluster.ClusterRun(Path("same"), run.config, run.choices), cluster.Inputs())
+def test_a_run_from_a_node_with_other_files_is_rejected(name: str, named: str) -> None:
+    plan = Plan(read_study(study(), {}), [], trust=True, rerun=True)
+    (planned,) = plan.runs(plan.study.methods[0], {}, [0])
+    assert returned_by_a_node(Path("run"), planned.config, planned.choices)
+    job = ClusterRun(Path("run"), planned.config, planned.choices).job(Inputs(), with_files=False)
+    before = read_files(Path("run"))
     edit(name)
-    assert not cluster._receive(files, cluster.ClusterRun(Path("other"), run.config, run.choices), cluster.Inputs())
-    assert not Path("other/config.yaml").exists()
-    assert f"{named}; copy yours to all nodes" in capsys.readouterr().err
+    with offering(Path()) as lock:
+        ended = execute(Command(MemberRunner(), lock), job, shares_folder=True)
+    assert f"{named}; copy yours to all nodes" in ended.failure.message
+    assert read_files(Path("run")) == before
 
 
 HEAD_IS_KILLED = """

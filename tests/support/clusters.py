@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -42,7 +43,7 @@ if any(word.endswith(("dashboard/agent.py", "agent/main.py")) for word in sys.or
                 file.write(str(int(port) or -1))
 
 def note(event, arguments):
-    if event == "tempfile.mkdtemp" and "/fedsim-" in str(arguments[0]) and "--raylet-name" in " ".join(sys.orig_argv):
+    if event == "os.utime" and "/.cluster-" in str(arguments[0]) and "--raylet-name" in " ".join(sys.orig_argv):
         with open({log!r}, "a") as file:
             print(os.getpid(), os.environ.get("CUDA_VISIBLE_DEVICES"), file=file)
 sys.addaudithook(note)
@@ -96,6 +97,27 @@ def start_cluster(**resources: int) -> None:
     (file := Path.home() / "autoscaler.json").write_text(json.dumps(config))
     command = f"RAY_FAKE_CLUSTER=1 ray start --head --autoscaling-config={file} --num-cpus=0 {ports(20000)}"
     subprocess.run(f"{command} --object-store-memory={10**8}", shell=True, check=True)
+
+
+class Machine:
+    """A node with its own processes and its own folder for Ray. Number 0 is the head, on which commands run."""
+
+    def __init__(self, number: int, cores: int = 1, hidden: str = "", variables: str = "") -> None:
+        assert os.getppid() == 1, "only for in_namespaces"
+        start = f"ray start --block --num-cpus={cores} --object-store-memory={10**8} {ports(20000 + 1000 * number)}"
+        if number == 0:
+            command = ["sh", "-c", f"{variables} {start} --head --include-dashboard=false"]
+        else:
+            mounts = "".join(f"mount -t tmpfs none {each} && " for each in ("$RAY_TMPDIR/ray", hidden) if each)
+            start += f" --address={ADDRESS} --node-ip-address=127.0.0.{number + 1}"
+            start = f"{mounts} NODE={number} RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=1 {variables} {start}; true"
+            command = shlex.split(f"unshare -mpf --kill-child --mount-proc sh -c {shlex.quote(start)}")
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
+        assert any("--block" in line for line in self.process.stdout), "the node has not started"
+
+    def kill(self) -> None:
+        os.killpg(self.process.pid, 9)
+        self.process.wait()
 
 
 def ports(first: int) -> str:

@@ -8,13 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.nodes import returned_by_a_node
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.runs.storage.pause import Pause
-from fedsim.sweeps import cluster
+from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.failures import counting_failures
 from fedsim.sweeps.members import Action, next_action
 
@@ -42,7 +43,6 @@ class Buggy(FedAvg):
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(cluster, "limit_threads", lambda _: None)
     Path("buggy.py").write_text(CODE)
     Path("buggy.yaml").write_text("_target_: buggy.Buggy\n")
     yield
@@ -70,11 +70,10 @@ def test_a_study_counts_an_error_over_its_stages(launcher: str, capsys: Any, mon
     assert said.count("raise KeyError") == said.count("3 runs failed with the error of") == 1
 
 
-def on_a_node(seed: int, steps: int, pause: Pause | None = None) -> cluster.ClusterRun:
+def on_a_node(seed: int, steps: int, pause: Pause | None = None) -> ClusterRun:
     words = [*WORDS, "strategy=buggy", "rounds=8", f"local.steps={steps}", f"seed={seed}"]
-    run = cluster.ClusterRun(Path(f"seed{seed}"), *compose_run(words, Path.cwd()))
-    result = cluster._run_on_node(run.config, run.choices, ".", pause=pause, paused_files=run.paused_files())
-    cluster._receive(result, run, cluster.Inputs())
+    run = ClusterRun(Path(f"seed{seed}"), *compose_run(words, Path.cwd()))
+    returned_by_a_node(run.path, run.config, run.choices, pause=pause)
     return run
 
 

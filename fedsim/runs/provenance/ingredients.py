@@ -81,10 +81,6 @@ class Ingredients:
         """Yield the hashes of the data, for each way in which a stored run may have read them."""
         yield self.identity
 
-    def drawn_data(self) -> Identity:
-        """Return the hashes of the data with the run's own seed."""
-        return self.identity
-
     def environment(self, stored: Run) -> dict[str, Any]:
         """Return the versions, the processor and the settings of the pool with which a stored run would go on."""
         entries = {key: self.identity.get(key) for key in ("fedsim", "python", *PROCESSOR)}
@@ -173,8 +169,8 @@ class Difference:
 
     @property
     def draws_other_data(self) -> bool:
-        """Whether data that depend on the seed differ."""
-        return self._new.identity["data_depends_on_seed"] and not same_data(self._old.identity, self._new.drawn_data())
+        """Whether data that depend on the seed differ. The present identity must be that of the run's own seed."""
+        return self._new.identity["data_depends_on_seed"] and not same_data(self._old.identity, self._new.identity)
 
     @cached_property
     def environment(self) -> dict[str, Change]:
@@ -280,7 +276,8 @@ def warn_of_values(values: Mapping[str, Change], named: set[str] | None = None, 
     if named is None:
         named = shown_texts()
     texts = [f"{name} was {old} and is {new}" for name, (old, new) in values.items() if f"{name}={new}" not in named]
-    named.update(f"{name}={each.now}" for name, each in values.items())
+    for collected in (named, shown_texts()):  # the nodes of a cluster may report the same values
+        collected.update(f"{name}={each.now}" for name, each in values.items())
     if len(texts) > MOST_NAMED:
         texts[MOST_NAMED:] = [f"{len(texts) - MOST_NAMED} more differ"]
     if texts:

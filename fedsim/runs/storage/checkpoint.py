@@ -18,7 +18,7 @@ import logging
 import math
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -64,6 +64,10 @@ class NextCheckpoint(NamedTuple):
     """Number of events that the run has handled; inf for no limit."""
 
 
+IdentityCheck = Callable[[Mapping[str, Any], Path | None], None]
+"""Gets the identity of a prepared run, and its folder if it is resumed."""
+
+
 class CheckpointSchedule:
     """The settings of the group ``checkpoint``: how often a run is saved, and what else is written to the disk.
 
@@ -81,6 +85,9 @@ class CheckpointSchedule:
 
     keep_final = False  # for subclasses with a constructor of their own
     _fedsim_is_auto = False
+    _fedsim_check: IdentityCheck | None = None
+    """Set by the node of a cluster, which compares its code and data with the command's."""
+
     _fedsim_pause: Pause | None = None
     """Where a study halts the run. It is no setting, so that ``fedsim resume`` runs to the end."""
 

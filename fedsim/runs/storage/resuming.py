@@ -29,6 +29,14 @@ OF_A_RESUME = ("resume", "allow_changes", "overwrite")
 """The arguments of ``simulate`` that differ between a start and a resume. Scripts keep them among their flags."""
 
 
+class ChangedError(ConfigError):
+    """A stopped run began with other code, versions or hardware. ``changed`` names the differences."""
+
+    def __init__(self, text: str, changed: str = "") -> None:
+        super().__init__(text)
+        self.changed = changed
+
+
 def check_resumable(
     out: Any, config: Mapping[str, Any], identity: Mapping[str, Any], allow_changes: bool, keep_final: bool = False
 ) -> dict[str, Any]:
@@ -136,9 +144,10 @@ def _allowed(difference: Difference, stopped: Run, identity: Mapping[str, Any], 
             how = f"{resume_command(out)} --allow-changes"
             if difference.settings.settings:
                 how += ", with the same overrides"
-        raise ConfigError(
+        raise ChangedError(
             f"{out}: code or environment have changed since it was started ({'; '.join(changed)}), so its results may "
-            f"not be reproducible; {advice}to continue nevertheless: {how}"
+            f"not be reproducible; {advice}to continue nevertheless: {how}",
+            "; ".join(changed),
         )
     return changed
 

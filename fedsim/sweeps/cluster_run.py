@@ -1,0 +1,128 @@
+"""The command's side of one run on a cluster: what it sends to a node, and how it stores what comes back."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.core.files import read_yaml, shown, yaml_text
+from fedsim.runs import Run, load
+from fedsim.runs.grouping.study_plan import result_stamp
+from fedsim.runs.loading import IDENTITY_FILE, MARKER
+from fedsim.runs.provenance.ingredients import Difference
+from fedsim.runs.storage.recompute import home
+from fedsim.sweeps.failures import Failure
+from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.node_run import Ended, NodeJob, read_files, rejection, write_files
+from fedsim.sweeps.outdated import set_aside
+from fedsim.sweeps.shared_folder import is_held
+
+__all__: list[str] = []
+
+
+@dataclass(eq=False)
+class ClusterRun:
+    """A run and its attempts so far.
+
+    Attributes:
+        path: its folder.
+        config: its configuration as plain values.
+        choices: the name of the choice in each group.
+        overrides: the words that repeat it.
+        node: Ray's id of the node that executes it; None until its task has started.
+        lost_nodes: how often it has lost its node.
+        crashes: how often its process has ended on a node that went on.
+        anew: whether it starts again, because a node could not continue it.
+    """
+
+    path: Path
+    config: Mapping[str, Any]
+    choices: Mapping[str, str]
+    overrides: Sequence[str] = ()
+    node: str | None = None
+    lost_nodes: int = 0
+    crashes: int = 0
+    anew: bool = False
+
+    def __post_init__(self) -> None:
+        self._first_marker, self._result = self._marker(), ""
+
+    @property
+    def gpus(self) -> int:
+        """How many GPUs the run reserves; raises a ConfigError if it names a GPU."""
+        device = self.config["pool"].get("device", "cpu")
+        if device not in ("cpu", "cuda", "cuda:0"):
+            raise ConfigError(f"pool.device={device}: a cluster gives each run a GPU of its own; use pool.device=cuda")
+        return int(device != "cpu")
+
+    @property
+    def runs_alone(self) -> bool:
+        """Whether this is its last attempt after crashes. An earlier one would keep a whole cluster idle."""
+        return self.crashes >= 2
+
+    def is_locked(self) -> bool:
+        """Return whether a process writes to its folder, such as another command's or an orphaned worker."""
+        return is_held(self.path / MARKER)
+
+    def is_taken(self) -> bool:
+        """Return whether another command has locked or completed the run since :meth:`job`."""
+        return self.is_locked() or result_stamp(self.path) != self._result
+
+    def _marker(self) -> tuple[int, int] | None:
+        """Return a value that changes when a new run takes over the folder, but not at a resume."""
+        try:
+            status = (self.path / MARKER).stat()
+        except OSError:
+            return None
+        return status.st_ino, status.st_mtime_ns
+
+    def job(self, inputs: Inputs, with_files: bool) -> NodeJob:
+        """Return the next attempt. Checkpoints may be large, so they are only included ``with_files``."""
+        overwrite = self.config["overwrite"] and self._marker() == self._first_marker  # a retry continues the new run
+        config, self._result = {**self.config, "overwrite": overwrite}, result_stamp(self.path)
+        job = NodeJob(self.path.absolute(), config, self.choices, {}, files={}, anew=self.anew)
+        if overwrite or self.anew or not (self.path / "config.yaml").exists():
+            return job._replace(expected=inputs.with_seed(config, self.choices, None))
+        files = None
+        if with_files:
+            with contextlib.suppress(FileNotFoundError):  # another command has just resumed it
+                files = read_files(self.path)
+        return job._replace(expected=inputs.with_seed(config, self.choices, self.path), files=files)
+
+    def receive(self, ended: Ended, inputs: Inputs) -> Failure | None:
+        """Keep a run that is complete or paused; return the error if it is rejected.
+
+        The node has compared its inputs at the start, but the run may have imported further files since.
+        """
+        if ended.files:
+            manifest = json.loads(ended.files.get("manifest.json") or ended.files[IDENTITY_FILE])
+        else:
+            manifest = load(home(self.path)).manifest
+        if edits := Difference(Run(None, dict(self.config), manifest), inputs.planned(self.config, self.choices)).edits:
+            if not ended.files:
+                set_aside([home(self.path)], self.path.parent)
+            return Failure(rejection(edits))
+        if ended.files:
+            _replace_folder(self.path.with_name(ended.name), ended.files)
+        return None
+
+
+def _replace_folder(path: Path, files: Mapping[str, bytes]) -> None:
+    """Write all files of a run or none. The command has checked that the folder may be replaced."""
+    try:
+        with tempfile.TemporaryDirectory(prefix=".draft-", dir=path.parent) as temporary:
+            draft = Path(temporary, "run")
+            write_files(draft, files)
+            config = {**read_yaml(draft / "config.yaml"), "out": shown(path)}
+            (draft / "config.yaml").write_text(yaml_text(config), encoding="utf-8")
+            if path.exists():
+                path.rename(draft.with_name("replaced"))
+            draft.rename(path)
+    except OSError as error:
+        raise FedsimError(f"{path}: cannot be written: {error.strerror or error}") from None
