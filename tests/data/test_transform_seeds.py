@@ -91,6 +91,15 @@ def test_a_batch_depends_only_on_its_seed(make, form):
     assert len(batches.unique()) == batches.numel()  # no two steps, examples, clients or batches share numbers
 
 
+def test_a_transform_with_only_set_random_seed_is_seeded():
+    class Older(Albumentations):
+        set_random_state = None
+
+    one, other = (examples_of(Scans(Older())) for _ in range(2))
+    assert last(one, 1).equal(last(other, 1))
+    assert not last(one, 1).equal(last(one, 2))
+
+
 def test_a_data_set_of_monai_that_seeds_its_transform_is_seeded(monkeypatch):
     class Images(Monai, Scans):
         def __getitem__(self, at):

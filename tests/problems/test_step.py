@@ -1,5 +1,7 @@
 """A user's ``step(model, batch)`` computes what it does in a plain loop, with every way to run it."""
 
+import inspect
+
 import numpy as np
 import pytest
 import torch
@@ -19,6 +21,8 @@ from fedsim.configuration.choices import extra_choices
 from fedsim.configuration.compose import compose_run
 from fedsim.data.partitions import Dirichlet, Natural
 from fedsim.pool.ray import RayPool
+from fedsim.problems.evaluating.step_metrics import NamedMetric
+from fedsim.problems.supervised import Supervised
 from fedsim.runs import main_metric
 
 X = torch.randn(TRAIN + 150, 6, generator=torch.Generator().manual_seed(0))
@@ -81,6 +85,45 @@ def test_losses_and_numbers_per_example_are_averaged(shape, micro_batch):
     assert row.tolist() == pytest.approx([loss, loss, Y[TRAIN:].numpy().mean()], abs=1e-6)
 
 
+@pytest.mark.parametrize(("outputs", "columns"), [(1, 0), (2, slice(2))])
+def test_regression_metrics_are_those_of_sklearn(outputs, columns):
+    def step(model, batch):
+        out, y = model(batch[0]), batch[0][:, columns]
+        return {"loss": functional.mse_loss(out.view_as(y), y), "outputs": out, "targets": y}
+
+    model, names = nn.Linear(6, outputs), ["mse", "mean_absolute_error", "r2"]
+    run = by_fedsim(problem_of(PAIRS, model, step, metrics=names))
+    model.load_state_dict(run.model)
+    pair = X[TRAIN:, columns], model(X[TRAIN:]).detach()
+    expected = sk.mean_squared_error(*pair), sk.mean_absolute_error(*pair), sk.r2_score(*pair)
+    assert run.metrics[names].iloc[-1].tolist() == pytest.approx(expected, abs=1e-6)
+
+
+@pytest.mark.parametrize("dtype", [torch.bool, torch.uint8, torch.int32])
+def test_converted_labels_get_their_dtype_back(dtype):
+    seen = set()
+
+    def step(model, batch):
+        seen.add(batch[1].dtype)
+        return functional.cross_entropy(model(batch[0]), batch[1].long())
+
+    by_fedsim(StepProblem(Dataset.from_arrays(X, Y.to(dtype)), nn.Linear(6, 2), step=step))
+    assert seen == {dtype}
+
+
+@pytest.mark.parametrize("keys", [(0, 1, 2), ("left", "right", "labels")])
+def test_several_converted_inputs_keep_their_order_or_names(keys):
+    def step(model, batch):
+        left, right, labels = (batch[key] for key in keys)
+        return functional.cross_entropy(model(left - right), labels)
+
+    items, start = [(x[:3], x[3:], y) for x, y in PAIRS[:40]], nn.Linear(3, 2)
+    if "labels" in keys:
+        items = [dict(zip(keys, each, strict=True)) for each in items]
+    data = Dataset.from_examples(items[:TRAIN], items[TRAIN:], clients=PARTS)
+    assert_same_weights(by_fedsim(StepProblem(data, start, Natural(), step, validation=0)), by_loop(start, items, step))
+
+
 def test_a_batch_may_have_more_rows_than_items():
     def patches(items):
         return [torch.cat(each) for each in zip(*items, strict=True)]
@@ -127,6 +170,28 @@ def test_named_metrics_tell_probabilities_from_small_logits(shown):
     yes = by_loop(model, PAIRS, lambda *both: classify(*both)["loss"])(X[TRAIN:]).softmax(1)[:, 1]
     expected = sk.accuracy_score(Y[TRAIN:], yes > 0.5), sk.brier_score_loss(Y[TRAIN:], yes)
     assert row[names].tolist() == pytest.approx(expected, abs=1e-6)
+
+
+def test_probabilities_may_be_exactly_zero_and_one():
+    def step(model, batch):
+        return classify(model, batch) | {"outputs": batch[0][:, 1].gt(0).float()}
+
+    run = by_fedsim(problem_of(PAIRS, nn.Linear(6, 2), step, metrics="brier_score"))
+    expected = sk.brier_score_loss(Y[TRAIN:], X[TRAIN:, 1].gt(0).float())
+    assert run.metrics["brier_score"].iloc[-1] == pytest.approx(expected, abs=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("shape", "axis"), [((3, 5), 1), ((5, 3), -1), ((3, 3), -1), ((3, 3, 3), 1), ((4, 5, 3), -1)], ids=str
+)
+def test_the_class_axis_follows_from_the_shapes_and_in_doubt_is_last_only_for_sequences(shape, axis):
+    outputs = torch.randn(20, *shape)
+    assert NamedMetric("accuracy")(outputs, outputs.argmax(axis)) == 1
+
+
+def test_the_defaults_are_those_of_other_problems():
+    ours, theirs = (inspect.signature(each).parameters for each in (StepProblem, Supervised))
+    assert [name for name in ours if name in theirs and ours[name].default != theirs[name].default] == []
 
 
 @pytest.mark.parametrize("ignored", [-100, 255])

@@ -18,6 +18,7 @@ from fedsim.report import TextTable, as_latex, make_report
 from fedsim.report.figures import vary_figure
 from fedsim.report.making import report_of_cases
 from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.listed_cases import relabelled_cases
 from fedsim.runs.meanings import readable_name
 
 ROUNDS = {"SCAFFOLD-M (ours)": [2, 3, 7], "FedAvg": [4, 6, 9], "Slow": [5, 99, 99]}
@@ -75,6 +76,13 @@ def test_each_piece_of_a_wide_and_long_table_names_its_rows():
         found[int(row)] += results.replace(r"$\pm$", "±").split(" & ")
     assert found == rows
     assert re.findall(r"caption\{(.*)}", text)[:2] == ["Unfinished. all.", "Continued."]
+
+
+@pytest.mark.parametrize("labels", [{"FedAvg": "Plain", "clients": "N"}, ["FedAvg=Plain", "clients=N"]])
+@pytest.mark.parametrize("baseline", ["FedAvg", "Plain"])
+def test_the_baseline_follows_its_new_label(labels, baseline):
+    (case,), found = relabelled_cases([Case("", "clients", "4", groups=_groups(), baseline="FedAvg")], labels, baseline)
+    assert (found, case.baseline, case.setting_label) == ("Plain", "Plain", "N")
 
 
 def test_a_sweep_over_two_settings_has_two_levels(tmp_path):

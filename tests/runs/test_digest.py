@@ -10,6 +10,7 @@ from types import ModuleType
 
 import pytest
 
+from fedsim.legacy.old_runs.digest import earlier_hashes
 from fedsim.runs.provenance.code.digest import Digest
 from fedsim.runs.provenance.code.given_code import given_code, given_definitions, giving
 from fedsim.runs.provenance.stored_files import CodeVersion
@@ -59,8 +60,10 @@ VALUES = [
     "class Rates(dict):\n  def __missing__(self, key): return ?\nV = Rates()",
     "class Items(list): pass\nV = Items(); V.scale = ?",
     "@dataclasses.dataclass\nclass V:\n  a: list = dataclasses.field(default_factory=lambda: [?])",
+    "class V:\n  @property\n  def rate(self): return ?",
     "def V(): pass\nV.scale = ?",
     "@torch.set_grad_enabled(? > 1)\ndef V(): pass",
+    "import reprlib\n@reprlib.recursive_repr('?')\ndef V(x): pass",
     "@torch.no_grad()\ndef V(x): return x[:?]",
     "def V(x):\n  x.mul_(?)\n  return x",
     "def V(): return 'text?'",
@@ -116,6 +119,11 @@ def test_docstrings_do_not_count(source):
     assert len({hashed(source.replace("?", text)) for text in ("", "'Aply.'", "'Apply.'", "# why")}) == 1
 
 
+def test_the_attributes_of_a_library_mapping_do_not_count():
+    source = "V = collections.OrderedDict(a=1)"
+    assert hashed(source) == hashed(f"{source}; V.hits = 1")
+
+
 def test_reading_a_graph_is_no_edit():
     source = "import networkx; V = networkx.path_graph(3)"
     assert hashed(source) == hashed(f"{source}; V.edges")
@@ -149,3 +157,11 @@ def test_only_the_runs_of_earlier_releases_are_compared_by_the_earlier_hashes():
     with_files, without_files = first.earlier
     for stored in (CodeVersion(with_files, with_files), CodeVersion("other comments", without_files)):
         assert [stored.matches(each) for each in (first, other_range, other_number)] == [True, True, False]
+
+
+def test_the_oldest_hash_of_a_schedule_is_that_without_the_later_warmup():
+    present, old = (defined("V = fedsim.optimizers.StepDecay()")() for _ in range(2))
+    del vars(old)["warmup"]
+    ours, theirs = (earlier_hashes(each, Digest(each)) for each in (present, old))
+    assert ours[0] == theirs[0]
+    assert ours[1] != theirs[1]

@@ -102,6 +102,8 @@ def test_a_sweep_compares_the_files_of_the_stored_run():
     assert hash_of(code(a="1y", c="2x")) == hash_of(code(a="1x", b="1x")) != hash_of(code(a="2x"))
     assert identity.with_files_of(code(a="1x", b="1x"), code(a="2x", c="1x"))["code"]["a.py"] == "2"
     assert identity.with_files_of({}, STORED) == STORED
+    with_later_import = code(a="1x") | {"imported_code": {"b.py": "1"}}
+    assert list(identity.with_files_of(with_later_import, code(a="1x"))["own_code"]) == ["a.py"]
 
 
 def data(own, base=None, drawn=False):

@@ -107,6 +107,20 @@ def test_an_edited_strategy_concerns_the_runs_whose_classes_it_defines(edit_stra
     assert name in origin_warnings({"FedAvg": [runs[0], stored(planned())]})[0]
 
 
+def test_a_strategy_that_the_present_run_has_not_loaded_is_read_from_its_file(edit_strategy):
+    run = stored(planned("strategy=fedbuff"))
+    assert Difference(run, Ingredients({}, {})).edits == []
+    edit_strategy("fedbuff.py")
+    assert Difference(run, Ingredients({}, {})).edits == ["fedsim/strategies/fedbuff.py"]
+
+
+def test_different_data_count_even_without_a_path_or_an_edit():
+    run = Run(None, {}, {"data_sha256": "1"})
+    for sha256, expected in (("1", []), ("2", ["the data"])):
+        present = Ingredients({}, {"data_sha256": sha256, "data_depends_on_seed": False})
+        assert Difference(run, present).inputs() == expected
+
+
 def test_a_python_that_prints_statements_differently_edits_no_strategy(monkeypatch):
     run = stored(planned())
     monkeypatch.setattr(Source, "statements", "other")

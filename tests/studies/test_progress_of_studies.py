@@ -10,13 +10,16 @@ from pathlib import Path
 
 import pytest
 import yaml
+from support.written_runs import write_run
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.report import make_report
 from fedsim.report.base import BaseReport
 from fedsim.runs import is_complete
+from fedsim.runs.grouping.stored_study import StoredStudy
 from fedsim.runs.grouping.study_plan import PLAN_FILE, MethodPlan, StudyPlan
+from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.runs.listing.plan_table import plan_table
 from fedsim.studies.launch import Launch
 from fedsim.sweeps.members import MemberRunner
@@ -95,6 +98,21 @@ def test_the_list_follows_a_study_from_before_its_first_run(start, capsys):
     assert start() == 3
     assert listed(capsys)[0] == "runs/study: finished study"
     assert make_report(OUT).claims
+
+
+def test_uncertain_runs_lower_the_minimum_of_their_row_and_of_the_total():
+    plan = StudyPlan([MethodPlan(name, name, scenario=name, unchosen=5) for name in "AB"])
+    assert [line.split()[-1] for line in plan_table(plan, {}, {}, {"A": 2}).splitlines()[1:]] == ["3-5", "5", "8-10"]
+
+
+def test_the_failed_runs_of_a_finished_study_follow_the_complete_ones(start):
+    start(methods={"Plain": {}}, claims=[])
+    broken = write_run(OUT / "final/broken", seed=2)
+    (broken / "checkpoint").mkdir()
+    (broken / "manifest.json").rename(broken / "checkpoint/identity.json")
+    StudyRecord(failed=[["broken", "Plain", "Plain", ""]]).write(OUT)
+    runs = StoredStudy(OUT).runs(pytest.fail, with_failed=True)
+    assert [(run.seed, run.failed) for run in runs] == [(0, False), (1, False), (2, True)]
 
 
 def test_a_report_has_the_complete_final_runs_and_says_what_is_missing(start):
