@@ -136,7 +136,7 @@ def show(group: str | None = None, format: str = "plain") -> int:
         if not (folder / group).is_dir():
             if not group.isidentifier():
                 raise ConfigError(f"{group}: no such directory; give a group, or the folder of a study that has begun")
-            raise ConfigError(f"{group}: unknown group, {suggest(group, GROUPS)}")
+            raise ConfigError(f"{group}: unknown group or folder, {suggest(group, GROUPS)}")
         check_choice("format", format, ["plain"])
         from fedsim.cli.listing import show_folder  # `fedsim run --help` does not need its imports
 

@@ -61,8 +61,14 @@ def validation_column(
     if metric in columns and (has_no_test_data or words[-1] == "distance" or is_convex or known_solution):
         return metric
     others = [name.removeprefix("val_") for name in columns if name.startswith("val_")]
-    remedy = f"take the metric {' or '.join(others)}" if others else "hold some out, as by problem.validation=0.1"
-    remedy = "add problem.client_validation=0.1" if words[0] == "personal" else remedy
+    if words[0] == "personal":
+        remedy = "add problem.client_validation=0.1"
+    elif others:
+        remedy = f"take the metric {' or '.join(others)}"
+    elif (config.get("problem") or {}).get("private", "none") != "none":  # the server has no complete model
+        remedy = f"take the metric personal_{metric}, and add problem.client_validation=0.1"
+    else:
+        remedy = "hold some out, as by problem.validation=0.1"
     raise ConfigError(f"metric={metric}: is not measured on validation data, and test data must not decide; {remedy}")
 
 

@@ -279,3 +279,9 @@ def test_methods_whose_labels_have_the_same_common_part_keep_separate_choices() 
 
 def test_values_are_written_as_on_a_command_line() -> None:
     assert values_text({"a": None, "b": True, "c": False, "d": 1, "e": "x"}) == "a=null b=true c=false d=1 e=x"
+
+
+@pytest.mark.parametrize(("private", "remedy"), [("none", "problem.validation="), ("head", "metric personal_accuracy")])
+def test_the_remedy_for_private_layers_is_a_validation_at_the_clients(private: str, remedy: str) -> None:
+    with pytest.raises(ConfigError, match=remedy):
+        validation_column("accuracy", ["accuracy"], {"problem": {"private": private}})
