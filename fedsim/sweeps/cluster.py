@@ -119,7 +119,7 @@ class ClusterRuns:
                 self._handle_results()
                 signals.check()
                 ended = len(runs) - len(self._waiting) - len(self._running)
-                status = f"{ended} of {len(runs)} ended"
+                status = f"{ended} of {len(runs)} ended · {self._started()} running on the cluster"
                 # Nodes do not report the progress within a run, so the pace is that of the ended runs alone.
                 if ended and (seconds := time_left(time.monotonic() - began, ended, len(runs))):
                     status += f" · up to {format_seconds(seconds)} left"
@@ -138,6 +138,10 @@ class ClusterRuns:
                 self._ray.cancel(task, force=True)
             self._index.write()
 
+    def _started(self) -> int:
+        """Return the number of tasks that have got a node."""
+        return sum(run.node is not None for run in self._running.values())
+
     def _startable(self) -> Iterator[ClusterRun]:
         """Take from the queue the runs that may start now."""
         if any(run.runs_alone for run in self._running.values()):
@@ -152,6 +156,9 @@ class ClusterRuns:
                     return
 
     def _submit(self, run: ClusterRun, command: Any) -> None:
+        if run.has_new_result():
+            self._on_end(run, Ended())
+            return
         try:
             job = run.job(self._inputs, self._sends_files)
         except Exception as error:  # the user's code may draw the data, and fail for one seed
@@ -182,7 +189,7 @@ class ClusterRuns:
         """Wait at most :data:`POLL_SECONDS` for results of tasks, and handle all that have arrived."""
         tasks, broken = list(self._running), dict[ClusterRun, Exception | None]()
         if not tasks:
-            if self._waiting:
+            if any(run.is_locked() for run in self._waiting):
                 print_once(f"{self._index.folder}: waiting for runs that other processes have locked")
             time.sleep(POLL_SECONDS)
             return
@@ -230,7 +237,7 @@ class ClusterRuns:
 
     def _on_end(self, run: ClusterRun, ended: Ended) -> None:
         _print_warnings(ended, self._runner.verbose)
-        if ended.is_postponed or (ended.files and run.is_taken()):
+        if ended.is_postponed or (ended.files and (run.is_locked() or run.has_new_result())):
             self._waiting.append(run)
         elif ended.changed is not None and not self._restarts:
             self.left.append(run)
@@ -270,7 +277,7 @@ class ClusterRuns:
 
     def _on_full_memory(self, run: ClusterRun) -> None:
         """Repeat a run that Ray's memory monitor has killed. Other runs may be the cause, so fewer get to run."""
-        if others := sum(each.node is not None for each in self._running.values()):
+        if others := self._started():
             print_warning(f"{run.path.name}: its node ran out of memory; it is tried again with --jobs {others}")
             self._jobs = min(others, self._jobs or others)
             self._waiting.append(run)

@@ -51,7 +51,7 @@ class ClusterRun:
     anew: bool = False
 
     def __post_init__(self) -> None:
-        self._first_marker, self._result = self._marker(), ""
+        self._first_marker, self._first_result = self._marker(), result_stamp(self.path)
 
     @property
     def gpus(self) -> int:
@@ -70,9 +70,9 @@ class ClusterRun:
         """Return whether a process writes to its folder, such as another command's or an orphaned worker."""
         return is_held(self.path / MARKER)
 
-    def is_taken(self) -> bool:
-        """Return whether another command has locked or completed the run since :meth:`job`."""
-        return self.is_locked() or result_stamp(self.path) != self._result
+    def has_new_result(self) -> bool:
+        """Return whether the run has been completed since it was planned, also by another command."""
+        return result_stamp(self.path) not in ("", self._first_result)
 
     def _marker(self) -> tuple[int, int] | None:
         """Return a value that changes when a new run takes over the folder, but not at a resume."""
@@ -85,7 +85,7 @@ class ClusterRun:
     def job(self, inputs: Inputs, with_files: bool) -> NodeJob:
         """Return the next attempt. Checkpoints may be large, so they are only included ``with_files``."""
         overwrite = self.config["overwrite"] and self._marker() == self._first_marker  # a retry continues the new run
-        config, self._result = {**self.config, "overwrite": overwrite}, result_stamp(self.path)
+        config = {**self.config, "overwrite": overwrite}
         job = NodeJob(self.path.absolute(), config, self.choices, {}, files={}, anew=self.anew)
         if overwrite or self.anew or not (self.path / "config.yaml").exists():
             return job._replace(expected=inputs.with_seed(config, self.choices, None))

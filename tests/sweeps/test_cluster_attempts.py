@@ -197,7 +197,8 @@ def test_announced_preemptions_use_up_no_retry(ray, monkeypatch):
 
 def test_a_run_that_also_ends_its_process_alone_has_failed(ray):
     ray.fates = [fate(CRASH)] * 5
-    assert len(study("seed=0,1").failed) == 1
+    (failed,) = study("seed=0,1").failed
+    assert Path("out", failed, "run.log").read_text().endswith("its process was killed or has exited\n")
     assert ray.rounds == [0, 0, 1, 1, 2, *ALL[2:]]
 
 
@@ -224,6 +225,19 @@ def test_a_checkpoint_of_another_processor_stays_until_it_is_replaced(ray, share
     ray.fates = []
     assert not study().failed
     assert ray.rounds == [0, *ALL]
+
+
+@pytest.mark.parametrize("shares", [True, False])
+def test_runs_that_another_command_completes_are_kept(ray, shares):
+    manifests = {}
+
+    def other_command():
+        ray.fate = fate()
+        manifests.update({run.path: run.manifest for run in study("seed=0,1").groups["Ours"]})
+
+    ray.fates = [fate(shares=shares, before=other_command)]
+    assert {run.path: run.manifest for run in study("seed=0,1", jobs=1).groups["Ours"]} == manifests
+    assert len(ray.jobs) == 3
 
 
 def test_nodes_get_allow_changes(ray):
