@@ -245,6 +245,11 @@ def test_labels_beside_the_items_serve_the_partition():
         by_fedsim(StepProblem(PAIRS, nn.Linear(6, 2), Dirichlet(), classify))
 
 
+def test_the_targets_of_a_batch_of_items_are_their_labels():
+    rows = torch.arange(20).flip(0)
+    assert Dataset.from_items(PAIRS, PAIRS[:9], labels=Y).train_x.read(rows, 0)[1].tolist() == Y[rows].tolist()
+
+
 def test_the_target_follows_the_loss_unless_metrics_names_a_number():
     problem = StepProblem(PAIRS, nn.Linear(6, 2), step=classify)
     metrics = by_fedsim(problem).metrics

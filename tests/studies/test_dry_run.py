@@ -197,6 +197,12 @@ def test_a_sweep(launcher):
         actions(out=OUT)
 
 
+def test_the_table_of_a_search_has_the_bounds_of_its_trials(capsys):
+    search = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=5", "local.lr=interval(0.01,0.1)"]
+    assert main(["run", "-m", "--dry-run", *WORDS, *search]) == 0
+    assert "search sweep 0 0 0 0 0-5 total 0 0 0 0 0-5" in " ".join(capsys.readouterr().out.split())
+
+
 @pytest.mark.slow
 def test_a_search_has_only_a_bound(capsys):
     search = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=5", "hydra.sweeper.storage=sqlite:///trials.db"]
