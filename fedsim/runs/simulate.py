@@ -203,8 +203,7 @@ def simulate(
         # 4. Check that the run can be saved, and that its directory is free or has the run to continue.
         check_own_models(strategy, problem, checkpoint, out)
         check_final_state(strategy, checkpoint, out)
-        if check_identity := getattr(checkpoint, "_fedsim_check", None):
-            check_identity(identity, setup.resumed)
+        _check_on_node(checkpoint, identity, setup.resumed)
         if resume:
             output, identity = _plan_resume(output, sim, settings, identity, is_script=not choices)
         if not output.resume and output.path is not None:
@@ -348,6 +347,12 @@ def _stored_settings(
         config = {**config_of(sim, seed), "initial": initial and str(initial)}
     settings: dict[str, Any] = ordinary({**config, "group": group} if group else dict(config))
     return settings
+
+
+def _check_on_node(checkpoint: CheckpointSchedule, identity: Mapping[str, Any], resumed: Any) -> None:
+    """Let the node of a cluster reject the run before any file is changed. A user's schedule may be of any class."""
+    if check_identity := getattr(checkpoint, "_fedsim_check", None):
+        check_identity(identity, resumed)
 
 
 def _plan_resume(

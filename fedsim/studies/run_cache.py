@@ -247,10 +247,7 @@ class RunCache:
 
     def folders_for(self, runs: Sequence[PlannedRun], folder: Path, warn: Warn = print_warning) -> list[Path]:
         """Return for each run the folder of a stored run with the same content, or else a new one, within a stage."""
-        by_settings: dict[tuple[Path, str], list[Path]] = {}
-        for path in self._stored:
-            if path.parent == folder:
-                by_settings.setdefault(self._settings_in(path), []).append(path)
+        by_settings = self._by_settings(folder)
         # The settings of earlier releases lack later keys.
         older = existing_names(folder, [each.config for each in runs]) if by_settings else {}
         paths, outdated, values = [], dict[Path, list[str]](), dict[str, Change]()
@@ -279,6 +276,14 @@ class RunCache:
             self._exchange(outdated)
         warn_of_values(values, self._named_values, warn)
         return paths
+
+    def _by_settings(self, stage: Path) -> dict[tuple[Path, str], list[Path]]:
+        """Return the stored runs of a stage, by :meth:`_settings_in`."""
+        found: dict[tuple[Path, str], list[Path]] = {}
+        for path in self._stored:
+            if path.parent == stage:
+                found.setdefault(self._settings_in(path), []).append(path)
+        return found
 
     def _has_places_of(self, run: PlannedRun, path: Path) -> bool:
         """Return whether a stored run has read each input of a planned one at the same place, or the same content."""

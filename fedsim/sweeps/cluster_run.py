@@ -63,7 +63,7 @@ class ClusterRun:
 
     @property
     def runs_alone(self) -> bool:
-        """Whether this is its last attempt after crashes. An earlier one would keep a whole cluster idle."""
+        """Whether this is its last attempt after crashes. Only that one runs alone, which keeps the cluster idle."""
         return self.crashes >= 2
 
     def is_locked(self) -> bool:

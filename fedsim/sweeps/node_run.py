@@ -39,7 +39,7 @@ WATCH_SECONDS = 0.5
 
 
 class Command:
-    """What all runs get from the process that creates this object. Environment variables may be secrets, and stay.
+    """What all runs get from the process that creates this object. It has no environment variables.
 
     Args:
         runner: executes the runs.
