@@ -167,6 +167,10 @@ def test_numbers_in_modules_are_compared_and_texts_are_not_stored():
     assert list(Difference(large, with_flags(words=FLAGS["words"] | {"secret299": 0})).values) == ["made_of.args"]
 
 
+def test_the_numbers_of_a_class_are_recorded():
+    assert '"made_of.Ours.built": "0"' in json.dumps(with_flags().identity)
+
+
 def test_a_value_is_named_once_although_each_run_had_its_own():
     lines, named = [], set()
     for before in "12":
