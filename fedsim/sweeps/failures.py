@@ -95,7 +95,9 @@ def report_failure(path: Path, failure: Failure, overrides: Sequence[str], pool:
 
 def _keep_failure(path: Path, failure: Failure) -> None:
     """Mark a run as failed. Its log lacks the traceback if it has failed on another node, or before its start."""
-    log, text = path / "run.log", failure.whole or f"run failed: {failure.message}\n"
+    log, text = path / "run.log", failure.whole
+    if not text and log.exists():  # a killed process has logged nothing about its end
+        text = f"run failed: {failure.message}\n"
     if not (path / "config.yaml").exists():  # without this file, the next start replaces the directory
         directory = RunDirectory.create(path, overwrite=True)
     elif is_complete(path):
@@ -104,6 +106,6 @@ def _keep_failure(path: Path, failure: Failure) -> None:
         directory = RunDirectory.reopen(path)
     with contextlib.closing(directory):
         directory.mark_failed(failure.message)
-        if not (log.exists() and text.strip().splitlines()[-1] in read_text(log)):
+        if text and not (log.exists() and text.strip().splitlines()[-1] in read_text(log)):
             with log.open("a", encoding="utf-8", errors="replace") as file:
                 file.write(text)
