@@ -41,6 +41,8 @@ def with_bases(content: Mapping[str, Any], chain: tuple[Path, ...]) -> tuple[Map
         circle = " -> ".join(map(str, (*chain, file)))
         raise ConfigError(f"base={base}: the bases form a circle, {circle}; remove base from one of these files")
     base, files = with_bases(read_settings(file), (*chain, file))
+    if file.name == "chosen.yaml" and "base" not in base:  # up to 0.10.0, only studies with cases wrote the key
+        base = {"chosen": {}, **base}
     try:
         check_base(base)
     except ConfigError as error:

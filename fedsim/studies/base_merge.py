@@ -24,8 +24,11 @@ from fedsim.studies.sections import (
     _vary,
 )
 from fedsim.studies.study import STUDY_KEYS, Grid, Method
-from fedsim.studies.tuned_values import TunedValues
+from fedsim.studies.tuned_values import TunedBase, TunedValues
 from fedsim.studies.values import plain
+
+LIKE = "like"
+"""The key by which a method names the one of which it is a variant."""
 
 
 def check_base(content: Mapping[str, Any]) -> None:
@@ -38,6 +41,7 @@ def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
 
     Shared settings and those of each method are replaced one by one, and most other keys as a whole. The result also
     has ``layers``, ``method_layers`` and ``replaced_methods`` for :class:`Study`, and may have the base's ``tuned``.
+    Its methods still include those that are ``left_out``, because variants may name them.
     """
     content = _mapping("study", content, (*STUDY_KEYS, "base", *IMPORT_KEYS))
     name, settings = content.pop("base", None), _settings("settings", content.get("settings"))
@@ -50,6 +54,10 @@ def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
         for label, each in _mapping("scenarios", base.get("scenarios")).items()
     }
     base |= {"title": None, "scenarios": scenarios, "layers": [*base["layers"], settings]}
+    if "chosen" in base:
+        methods = {label: _method(label, each) for label, each in _mapping("methods", base.get("methods")).items()}
+        values = TunedValues(_chosen(base["chosen"], methods), list(scenarios), old_vary)
+        base["tuned_base"] = TunedBase({label: without_like(each) for label, each in methods.items()}, values)
     if "chosen" in base or "chosen" in content or "tuned" not in base:
         chosen = _chosen(base.pop("chosen", None), _mapping("methods", base.get("methods")))
         base["tuned"] = TunedValues({} if "chosen" in content else chosen, list(scenarios), old_vary)
@@ -97,29 +105,37 @@ def _merge_methods(base: dict[str, Any], changes: Mapping[str, Any], varied: Col
     """Change the methods of a base, and what refers to them. They lose their own values of the ``varied`` keys."""
     before = {label: _method(label, each) for label, each in _mapping("methods", base.get("methods")).items()}
     methods, layers, tuned = {}, {}, base["tuned"]
+    gone = base.get("left_out", set())
     for label, value in ({label: {} for label in before} | dict(changes)).items():
         old, new, values = before.get(label, Method(label, {}, {})), _method(label, value), tuned.of_method(label)
         if label in before and label in changes:
-            base.setdefault("replaced_methods", []).append(replace(old, settings={**old.settings, **values}))
+            replaced = replace(old, settings={**old.settings, **values})
+            base.setdefault("replaced_methods", []).append(without_like(replaced))
+        first, *later = base.get("method_layers", {}).get(label, [without_like(old).settings])
+        layers[label] = [{**first, **values}, *later, without_like(new).settings]
         if value is None:
-            check_choice("methods: the label to leave out", label, before)
-            tuned = tuned.without(label, values)
-            continue
-        first, *later = base.get("method_layers", {}).get(label, [old.settings])
-        layers[label] = [{**first, **values}, *later, new.settings]
+            gone.add(check_choice("methods: the label to leave out", label, [one for one in before if one not in gone]))
+        elif LIKE in new.settings or (label in gone and label in changes):  # the label stands for a new method
+            old, layers[label], tuned = Method(label, {}, {}), [{}, layers[label][-1]], tuned.without(label, values)
+            gone.discard(label)
         # The rounds of a reference line are epochs, so it keeps its own values.
         freed = () if old.epochs else varied
         settings = {key: each for key, each in old.settings.items() if key not in freed}
         methods[label] = _changed(replace(old, settings=settings, grid=old.grid_without(freed)), new)
         tuned = tuned.without(label, [*freed, *new.settings, *new.grid_keys])
-    if str(base.get("baseline")) in before.keys() - methods.keys():
+    if str(base.get("baseline")) in gone:
         del base["baseline"]
-    base |= {"methods": methods, "method_layers": layers, "tuned": tuned}
+    base |= {"methods": methods, "method_layers": layers, "tuned": tuned, "left_out": gone}
+
+
+def without_like(method: Method) -> Method:
+    """Return a method with only the settings of runs."""
+    return replace(method, settings={key: each for key, each in method.settings.items() if key != LIKE})
 
 
 def _changed(old: Method, new: Method) -> dict[str, Any]:
     """Return a method as in a file. A new grid replaces an old value of its setting, and a new value an old grid."""
     settings = {key: each for key, each in old.settings.items() if not all(key in grid for grid in new.grids)}
-    kept = replace(old, grid=old.grid_without(new.settings))
+    kept = replace(old, grid=old.grid_without([key.removeprefix("~") for key in new.settings]))
     grids = [{**inherited, **grid} for inherited in kept.grids for grid in new.grids]
     return {**merged(settings, new.settings), "grid": grids, "epochs": new.epochs or old.epochs}

@@ -20,6 +20,7 @@ Chosen = Mapping[str, Mapping[str, Any]]
 def chosen_text(study: Study, plan: Plan, chosen: Chosen) -> str:
     """Return the text of the file. Call this while the names of the study's classes are valid."""
     content = _narrowed(study, plan, chosen).with_values(chosen, [case.label for case, _ in plan.cases])
+    content.setdefault("chosen", {})  # marks the values as tuned, also in a copy with another name
     imports, missing = imports_of(content)
     lines = [f"# {each}\n" for each in missing]
     if missing:

@@ -22,7 +22,6 @@ from fedsim.studies.sections import (
     _baseline,
     _better,
     _check_varied_budget,
-    _chosen,
     _extend,
     _figure,
     _mapping,
@@ -39,6 +38,7 @@ from fedsim.studies.sections import (
 )
 from fedsim.studies.study import Study
 from fedsim.studies.values import plain
+from fedsim.studies.variants import with_variants
 
 FIRST_TUNING_SEED = 100
 
@@ -75,7 +75,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     written, has_own_base = content, isinstance(content.get("base"), Mapping)
     if has_own_base and "vary" in changes:
         content = {**content, "vary": changes["vary"]}
-    content = _on_base(content)
+    content = with_variants(_on_base(content))
     extends_as_base = "tuning" not in written and not any(key.startswith("tuning.extend") for key in changes)
     _replace_sections(content, changes)
     tuning = _tuning(content.get("tuning"), changes)
@@ -96,6 +96,8 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         settings=merged(*layers),
         layers=layers,
         method_layers=content.get("method_layers", {}),
+        variant_layers=content["variant_layers"],
+        tuned_base=content.get("tuned_base"),
         replaced_methods=content.get("replaced_methods", ()),
         has_own_base=has_own_base,
         varied_by_base=content.get("varied_by_base", {}),
@@ -113,7 +115,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         figure=_figure(content.get("figure")),
         scenarios=scenarios,
         vary=vary,
-        chosen=_chosen(content.get("chosen"), [each.label for each in methods]),
+        chosen=content["chosen"],
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
         tuning_metric=_metric(tuning.get("metric")),
         rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",

@@ -41,6 +41,7 @@ from fedsim.studies.replacements import (
 from fedsim.studies.splits import brought_splits
 from fedsim.studies.study import Method, Study, distinct_points, point_key, points_of
 from fedsim.studies.trust import WaryComposer
+from fedsim.studies.untuned import untuned_line
 from fedsim.studies.values import value_text
 from fedsim.sweeps.checks import RunChecks
 from fedsim.sweeps.inputs import data_key
@@ -133,6 +134,8 @@ class Plan:
         self._name_unused_own()
         self._check_shared()
         self._check_varied_by_base()
+        if untuned := untuned_line(self):
+            self._warn_now(untuned)
         self._leave_out_replaced()
         self._check_concurrency()
 
@@ -197,10 +200,12 @@ class Plan:
 
     def _check_unused_own(self, method: Method, point: Mapping[str, Any]) -> None:
         """Reject a setting of a method that none of its combinations uses. Those of all cases count for a grid."""
-        used = self._used.setdefault(method.name, set())
+        used, layers = self._used.setdefault(method.name, set()), self.study.variant_layers.get(method.label)
         for override, error in self._unused_own(method, point).items():
             copies = [method]
             if override in overrides_of(point):
+                if layers and key_of(override) not in map(key_of, layers[-1]):
+                    continue  # a variant may replace a part that its original tunes
                 copies = [each for each in self.methods if each.label == method.label]
             others = (self._fit(each, other, ()) for each in copies for other in each.points)
             if override not in used and not any(override in each.kept for each in others):
@@ -228,11 +233,12 @@ class Plan:
         """Name the choices that leave out a setting of their method."""
         found: dict[tuple[str, str], dict[str, ConfigError]] = {}
         for method in self.methods:
+            part = "this variant" if method.label in self.study.variant_layers else "a part of the grid"
             for point in method.points:
                 unused = {key_of(override): error for override, error in self._unused_own(method, point).items()}
                 choices = values_text({key: each for key, each in point.items() if key in GROUPS and key not in unused})
                 for key, error in unused.items():
-                    found.setdefault((method.label, key), {})[choices or method.case or "a part of the grid"] = error
+                    found.setdefault((method.label, key), {})[choices or method.case or part] = error
         for (label, key), who in found.items():
             self.notes.append(f"{label}: {left_out_line([key], who, who.values())}")
             self._warn_now(self.notes[-1])

@@ -50,7 +50,7 @@ def replaced_keys(
 
     *bases, file, typed = study.layers
     of_scenario = study.scenarios[scenario].settings if scenario else {}
-    *of_bases, own = study.method_layers.get(method.label, ({}, method.settings))
+    *of_bases, own = study.layers_of(method)
     if "strategy" in settings:  # shared settings are written for the methods' strategies, and not for the default
         file = {"strategy": settings["strategy"], **file}
         if study.has_own_base:
@@ -108,7 +108,7 @@ def checked_removals(study: Study) -> Study:
 
     methods = []
     for each in study.methods:
-        earlier = [*study.layers, *study.method_layers.get(each.label, ())]
+        earlier = [*study.layers, *study.layers_of(each)[:-1]]
         own = checked(f"method {each.label}: ", each.settings, earlier, [study.settings, *scenarios, study.vary])
         methods.append(replace(each, settings=own))
     of_scenarios = {
@@ -143,8 +143,9 @@ def unreached_line(study: Study, key: str, value: Any, methods: Sequence[Method]
         is_users = key in typed or key in file or is_of_scenario
     labels: dict[str, None] = {}
     for method in methods:
-        *of_bases, of_file = study.method_layers.get(method.label, ({}, {}))
-        is_inherited = key in merged(*of_bases) and key not in of_file and key not in method.grid_keys
+        *of_bases, of_file = study.layers_of(method)
+        is_in_base = any(key in merged(*layers[:-1]) for layers in study.method_layers.values())
+        is_inherited = is_in_base and key in merged(*of_bases) and key not in of_file and key not in method.grid_keys
         differs = key in method.grid_keys or method.settings.get(key, value) != value
         if is_users and differs and (study.is_included or is_inherited):
             labels[method.label] = None

@@ -6,10 +6,13 @@ import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import ConfigError, ListForNumberError
 from fedsim.runs.grouping.cases import Claim, label_in
+
+if TYPE_CHECKING:
+    from fedsim.studies.tuned_values import TunedBase
 
 STUDY_KEYS = (
     "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
@@ -155,6 +158,14 @@ class Study:
     """Whether the file is one of fedsim's."""
     has_default_seed: bool = field(default=False, compare=False, repr=False)
     """Whether ``tuning.seeds`` is not given. A folder then keeps the seed with which it was tuned."""
+    variant_layers: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict, compare=False, repr=False)
+    """For each method with ``like``, the settings of those that it builds on, and last its own."""
+    tuned_base: TunedBase | None = field(default=None, compare=False, repr=False)
+    """The nearest ``chosen.yaml`` among the bases."""
+
+    def layers_of(self, method: Method) -> Sequence[Mapping[str, Any]]:
+        """Return the settings that a method inherits from bases and other methods, and last its own."""
+        return {**self.method_layers, **self.variant_layers}.get(method.label, ({}, method.settings))
 
     @property
     def tuning_seeds_text(self) -> str:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import values_text
 from fedsim.runs.grouping.cases import Case
-from fedsim.studies.study import Scenario, Study
+from fedsim.studies.study import Method, Scenario, Study
 
 Chosen = Mapping[str, Mapping[str, Mapping[str, Any]]]
 """Settings by case and method."""
@@ -28,12 +28,28 @@ class TunedValues(NamedTuple):
 
     def without(self, label: str, keys: Collection[str]) -> TunedValues:
         """Return the values without some of one method."""
-        names = {key.lstrip("+~") for key in keys}
         chosen = {case: dict(methods) for case, methods in self.chosen.items()}
         for methods in chosen.values():
-            if kept := {key: each for key, each in methods.pop(label, {}).items() if key.lstrip("+") not in names}:
+            if kept := _without(methods.pop(label, {}), keys):
                 methods[label] = kept
         return self._replace(chosen=chosen)
+
+    def along(self, chains: Mapping[str, Sequence[Method]]) -> TunedValues:
+        """Return the values of some methods, given for each label the methods that it builds on, and last its own."""
+        chosen: dict[str, dict[str, Any]] = {case: {} for case in self.chosen}
+        for case, label in product(chosen, chains):
+            values: dict[str, Any] = {}
+            for method in chains[label]:
+                values = _without(values, [*method.settings, *method.grid_keys])
+                values |= self.chosen[case].get(method.label, {})
+            if values:
+                chosen[case][label] = values
+        return self._replace(chosen=chosen)
+
+    def in_case(self, label: str, scenario: str, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the values of a method in a scenario with these settings; :meth:`of_method` for an unknown case."""
+        case = self._case(scenario, settings)
+        return self.of_method(label) if case is None else self.chosen.get(case, {}).get(label, {})
 
     def for_cases_of(self, study: Study) -> Chosen:
         """Return :attr:`Study.chosen`: each case gets the values of the base's case with its scenario and value.
@@ -67,6 +83,18 @@ class TunedValues(NamedTuple):
                     f"base: has not tuned {', '.join(missing)} of {method.label} for {case or 'these settings'}; "
                     f"{' and '.join(needs)}, or give the method a value or a grid"
                 )
+
+
+class TunedBase(NamedTuple):
+    """The methods of a ``chosen.yaml`` by label, and their values for its cases."""
+
+    methods: Mapping[str, Method]
+    values: TunedValues
+
+
+def _without(values: Mapping[str, Any], keys: Collection[str]) -> dict[str, Any]:
+    names = {key.lstrip("+~") for key in keys}
+    return {key: each for key, each in values.items() if key.lstrip("+") not in names}
 
 
 def _points(vary: Mapping[str, Sequence[Any]]) -> list[dict[str, Any]]:
