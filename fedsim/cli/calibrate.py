@@ -10,6 +10,7 @@ from fedsim.core.errors import ConfigError, FedsimError, one_line
 from fedsim.core.files import shown, yaml_text
 from fedsim.core.outputs import check_outputs, output
 from fedsim.core.shell import override
+from fedsim.core.terminal import print_wrapped
 from fedsim.runs import load
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def main(directory: str, out: str | None = None, overwrite: bool = False, simula
     lines += ["", f"Wrote {TABLE} and {EXPERIMENT} to {shown(folder)}."]
     lines.append(f"To simulate any strategy on these machines{hint}:")
     lines.append(f"  fedsim run {override('experiment', shown(folder / EXPERIMENT))} strategy=fedbuff")
-    print("\n".join(one_line(line) if line else "" for line in lines))
+    print_wrapped("\n".join(one_line(line) if line else "" for line in lines))
     return 0
 
 

@@ -10,6 +10,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.repeats import shown_by
+from fedsim.core.terminal import print_wrapped
 from fedsim.data.findings import Findings
 from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.conversion import ColumnsError
@@ -42,12 +43,12 @@ def main(overrides: Sequence[str]) -> int:
     lines += [each for each in warned if each != found.advice]
     remedy = replace(found, unwanted=(*unusable, *found.unwanted), has_gaps=data.get("fill") != fill).remedy
     for line in problem.data_summary or ["these data come with fedsim or with your code, and are not checked"]:
-        print(one_line(line))
-    print(f"{counted(len(lines), 'finding')}:" if lines else "no findings")
+        print_wrapped(one_line(line))
+    print_wrapped(f"{counted(len(lines), 'finding')}:" if lines else "no findings")
     for line in lines:
-        print(f"- {one_line(line)}")
+        print_wrapped(f"- {one_line(line)}")
     if remedy and lines:
-        print(one_line(Findings.ADVICE + remedy))
+        print_wrapped(one_line(Findings.ADVICE + remedy))
     return 2 if errors else 0
 
 

@@ -31,6 +31,7 @@ from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
 from fedsim.core.repeats import run_warnings
 from fedsim.core.shell import quoted
+from fedsim.core.terminal import print_wrapped
 from fedsim.flower.checks.deployable import check_deployable, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
@@ -338,5 +339,5 @@ def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path
             file.unlink()
         states.rmdir()
     finished = load(out)
-    print(finished.describe(), flush=True)
+    print_wrapped(finished.describe())
     print(next_command(finished), file=sys.stderr)

@@ -11,6 +11,7 @@ from packaging.requirements import Requirement
 from fedsim.core import __version__
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.process import cores
+from fedsim.core.terminal import print_wrapped
 
 NEEDED_FOR = {
     "ray": "pool=ray", "grpcio": "pool=ray", "flwr": "fedsim deploy and strategy=flower",
@@ -33,7 +34,7 @@ def main(device: str | None = None) -> int:
         from fedsim.cli.gpu_checks import gpu_checks
 
         of_device = gpu_checks(device)
-    print(f"fedsim {__version__}, Python {platform.python_version()}, {platform.platform()}")
+    print_wrapped(f"fedsim {__version__}, Python {platform.python_version()}, {platform.platform()}")
     passed = True
     checks = (
         ("packages", _packages),
@@ -49,7 +50,7 @@ def main(device: str | None = None) -> int:
             result = check()
         except (FedsimError, ImportError, OSError, ValueError) as error:
             result, passed = f"FAILED: {error_text(error)}", False
-        print(f"{name}: {result}", flush=True)
+        print_wrapped(f"{name}: {result}")
     return 0 if passed else 1
 
 

@@ -30,6 +30,7 @@ from fedsim.configuration.yaml_files import yaml_source
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.method_names import FAMILIES, MAIN_METHODS
+from fedsim.core.terminal import print_wrapped, terminal_width
 from fedsim.data.public import PUBLIC, download, how_to_get
 
 MORE = """\
@@ -66,8 +67,9 @@ def run_help(folder: Path | None = None) -> str:
     lines = [
         "usage: fedsim run [-m] [key=value ...]",
         "",
-        "Simulates one federated run in virtual time and stores its results. Overrides select a choice in a group",
-        "(strategy=fedbuff), or change a setting (strategy.buffer_size=20, local.lr=0.05, compute.sigma=1.5).",
+        "Simulates one federated run in virtual time and stores its results.",
+        "Overrides select a choice in a group (strategy=fedbuff), or change a setting",
+        "(strategy.buffer_size=20, local.lr=0.05, compute.sigma=1.5).",
         "",
         "keys of a run (default)",
         *_setting_lines("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"),
@@ -89,7 +91,8 @@ def _default(group: str) -> str:
 def all_settings(folder: Path) -> str:
     """Return the text of ``fedsim list all``. It includes the choices in the user's ``folder``."""
     lines = ["keys of a run (default)", *_setting_lines("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"), "", "groups"]
-    lines += [f"  {group}=" + "|".join(sorted(choices(group, folder))) for group in GROUPS]
+    between = " | " if terminal_width() else "|"  # lines break at spaces
+    lines += [f"  {group}=" + between.join(sorted(choices(group, folder))) for group in GROUPS]
     for group in GROUPS:
         for name, path in sorted(choices(group, folder).items()):
             is_experiment = group == "experiment"  # settings of a whole run, too many to show
@@ -130,7 +133,7 @@ def show(group: str | None = None, format: str = "plain") -> int:
     folder = Path.cwd()
     if group in ("all", "studies") and not (folder / group).is_dir():
         check_choice("format", format, ["plain"])
-        print(all_settings(folder) if group == "all" else _studies())
+        print_wrapped(all_settings(folder) if group == "all" else _studies())
         return 0
     if group is not None and group not in GROUPS:
         if not (folder / group).is_dir():
@@ -148,9 +151,9 @@ def show(group: str | None = None, format: str = "plain") -> int:
         return 0
     if group is not None:
         for choice, path in sorted(choices(group, folder).items()):
-            print("\n".join([f"{group}={choice}: {summary(path)}", *_setting_lines(group, path), ""]))
+            print_wrapped("\n".join([f"{group}={choice}: {summary(path)}", *_setting_lines(group, path), ""]))
         return 0
-    print(_overview(folder))
+    print_wrapped(_overview(folder))
     return 0
 
 
@@ -175,13 +178,22 @@ def _strategy_lines(files: Mapping[str, Path]) -> list[str]:
         others[family] = [name for name in members if name not in (*MAIN_METHODS, *own)]
     width = max(map(len, others))
     for family, names in others.items():
-        lines += _indented(names, f"  {family:<{width}}  ")
+        if 2 * width < _width():
+            lines += _indented(names, f"  {family:<{width}}  ")
+        elif names:
+            lines.append(f"  {family}: {' '.join(names)}")
     return lines
+
+
+def _width() -> int:
+    return min(terminal_width() or 118, 118)
 
 
 def _indented(words: Iterable[str], start: str = "  ") -> list[str]:
     indent = " " * len(start)
-    return textwrap.wrap(" ".join(words), 118, initial_indent=start, subsequent_indent=indent, break_on_hyphens=False)
+    return textwrap.wrap(
+        " ".join(words), _width(), initial_indent=start, subsequent_indent=indent, break_on_hyphens=False
+    )
 
 
 def _studies() -> str:
@@ -190,7 +202,7 @@ def _studies() -> str:
     width = max(map(len, found))
     for name, path in found.items():
         start = f"  {name:<{width}}  "
-        lines += textwrap.wrap(description(path), 118, initial_indent=start, subsequent_indent=" " * len(start))
+        lines += textwrap.wrap(description(path), _width(), initial_indent=start, subsequent_indent=" " * len(start))
     return "\n".join(lines)
 
 
@@ -206,8 +218,8 @@ def show_data(name: str | None = None, folder: str | None = None) -> int:
             raise ConfigError(f"--download={folder}: needs the name of a data set: fedsim data NAME --download")
         for each, public in sorted(PUBLIC.items()):
             size = sum(size for size, _ in public.files.values())
-            print(f"{each:<18} {how_to_get(each)}{f' ({size / 1e6:.0f} MB)' if size else ''}")
-        print("\n`fedsim data NAME` shows the licence, the files, and a command that uses them.")
+            print_wrapped(f"{each:<18} {how_to_get(each)}{f' ({size / 1e6:.0f} MB)' if size else ''}")
+        print_wrapped("\n`fedsim data NAME` shows the licence, the files, and a command that uses them.")
         return 0
     public = PUBLIC[check_choice("data", name, PUBLIC)]
     overrides = [f"data={name}"]
@@ -217,11 +229,11 @@ def show_data(name: str | None = None, folder: str | None = None) -> int:
             overrides.append(f"data.path={folder}")
     if public.options:
         overrides.append(public.options)
-    print(f"{name}: {summary(CONFIG_FOLDER / 'data' / f'{name}.yaml')}")
-    print(f"licence: {public.licence}")
+    print_wrapped(f"{name}: {summary(CONFIG_FOLDER / 'data' / f'{name}.yaml')}")
+    print_wrapped(f"licence: {public.licence}")
     for file, (size, sha256) in public.files.items():
-        print(f"file: {public.server}{file}\n      {size:,} bytes, SHA-256 {sha256}")
-    print(f"get it: {how_to_get(name)}")
+        print_wrapped(f"file: {public.server}{file}\n      {size:,} bytes, SHA-256 {sha256}")
+    print_wrapped(f"get it: {how_to_get(name)}")
     print("use it: fedsim run", *overrides)
     return 0
 

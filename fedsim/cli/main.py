@@ -26,44 +26,50 @@ from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, FedsimError, Interrupted, one_line, user_frames, user_traceback
 from fedsim.core.process.memory import lasting_objects
 from fedsim.core.repeats import is_new, shown_texts
+from fedsim.core.terminal import print_wrapped, terminal_width, wrap
 from fedsim.legacy.table import FedsimDeprecationWarning
 
 MAIN_EPILOG = """\
 examples:
-  fedsim run                                        a first run: FedAvg on images that come with fedsim
-  fedsim run strategy=fedbuff rounds=60 seed=1      a different strategy and seed
-  fedsim run -m strategy=fedavg,fedbuff seed=0,1,2  a sweep
-  fedsim compare study.yaml                         tune several methods, and compare them on new seeds
-  fedsim check data=table data.path=visits.csv      find leakage and other flaws in your data
-  fedsim resume runs/2026-01-31_12-00-00            continue a run that was stopped
-  fedsim report runs/2026-01-31_12-00-00            table and figure of a sweep
-  fedsim plot timeline runs/2026-01-31_12-00-00     one figure: what the clients did when
-  fedsim predict runs/2026-01-31_12-00-00 new.csv   classes and probabilities for new rows or images
-  fedsim deploy strategy=fedbuff rounds=2 --local 2  a real run on Flower, with processes on this machine
-  fedsim calibrate runs/2026-01-31_12-00-00         measure the machines of a deployment, to simulate them
-  fedsim list                                       all strategies, data sets, devices and other choices
+  fedsim run                          a first run: FedAvg on included images
+  fedsim run strategy=fedbuff seed=1  a different strategy and seed
+  fedsim run -m seed=0,1,2            a sweep
+  fedsim compare study.yaml           tune methods, compare them on new seeds
+  fedsim resume runs/mine             continue a run that was stopped
+  fedsim report runs/mine             table and figure of a sweep
+  fedsim plot timeline runs/mine      one figure: what the clients did when
+  fedsim predict runs/mine new.csv    classes and probabilities for new rows
+  fedsim deploy rounds=2 --local 2    a real run on Flower, on this machine
+  fedsim calibrate runs/mine          measure the machines of a deployment
+  fedsim list                         all strategies, data sets and devices
+  fedsim check data=table data.path=visits.csv
+                                      find leakage and other flaws in your data
 """
 
 COMPARE_EPILOG = """\
 a study:
-  settings: {clients: 20, compute: exponential}  # shared by all methods; keys as for fedsim run
-  budget: {time_limit: 60}                       # or updates, bytes, joules, rounds; no other limit
-  seeds: [0, 1, 2]                               # of the final runs
-  tuning: {seeds: [100], by: late}               # by: final, late, best, mean, time; optional: metric,
-                                                 # extend: 3 (follows a grid past its edge), prune: true
-  target: 0.7                                    # also optional: in_a_row, metric, better, baseline, figure
+  settings: {clients: 20, compute: exponential}  # shared; as for fedsim run
+  budget: {time_limit: 60}          # or updates, bytes, joules, rounds
+  seeds: [0, 1, 2]                  # of the final runs
+  tuning: {seeds: [100], by: late}  # by: final, late, best, mean, time
+                                    # optional: metric, prune: true,
+                                    # extend: 3 (follows a grid past its edge)
+  target: 0.7  # also optional: in_a_row, metric, better, baseline, figure
   methods:
     FedAvg: {strategy: fedavg, grid: {local.lr: [0.03, 0.1, 0.3]}}
     FedBuff: {strategy: fedbuff, local.lr: 0.1}
     Centralized: {strategy: centralized, epochs: 20}
-  scenarios: {IID: {partition: iid}, Skewed: {partition.alpha: 0.1}}  # each is tuned separately
-  vary: {local.steps: [1, 5, 20]}                # one setting and its values, for an ablation
+  scenarios:                        # each is tuned separately
+    IID: {partition: iid}
+    Skewed: {partition.alpha: 0.1}
+  vary: {local.steps: [1, 5, 20]}   # one setting and its values
 
 only budget and methods are required; run the same command again to continue
 
 fedsim compare NAME runs an included study, such as methods or fedau; fedsim list studies describes them all
 a study file with base: NAME or base: FILE starts from that study, and only states what differs
-fedsim compare sites data.path=FOLDER data.label=COLUMN says whether each site, a file in FOLDER, gains by joining
+fedsim compare sites data.path=FOLDER data.label=COLUMN
+  says whether each site, a file in FOLDER, gains by joining
 """
 
 TRACES_EPILOG = """\
@@ -73,11 +79,14 @@ examples:
   fedsim run compute=trace compute.path=phones availability=trace availability.path=phones
 
 a trace is a folder with one or two parquet tables, which you can also write yourself:
-  devices.parquet    a row for each device, with its id in the column device; all other columns are optional:
-                     seconds_per_step (s), down and up (Mbit/s), period (s), startup (s per task),
-                     gflops (in place of seconds_per_step), train_watts, idle_watts
-  presence.parquet   when devices are online: device, online, offline (s); required if devices.parquet has the
-                     column period, after which the times of a device repeat
+  devices.parquet    a row for each device, with its id in the column device;
+                     all other columns are optional: seconds_per_step (s),
+                     down and up (Mbit/s), period (s), startup (s per task),
+                     gflops (in place of seconds_per_step), train_watts,
+                     idle_watts
+  presence.parquet   when devices are online: device, online, offline (s);
+                     required if devices.parquet has the column period,
+                     after which the times of a device repeat
 each client gets a random device of the trace, the same one for compute, network and availability;
 with compute.match=true, network.match=true and availability.match=true it gets its own row, by name or position
 """
@@ -106,7 +115,7 @@ figures with a panel for each group: its run with the lowest seed
   topology         messages between peers
 
 examples:
-  fedsim plot time runs/mine                                    runs/mine/figures/time.png and .pdf
+  fedsim plot time runs/mine      runs/mine/figures/time.png and .pdf
   fedsim plot bytes runs/mine --metric loss --width 5.5
   fedsim plot timeline runs/mine/fedbuff_seed0 --out timeline.pdf
 """
@@ -141,7 +150,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # there.
     os.environ["PYTHONSAFEPATH"] = "1"
     if sys.platform not in SYSTEMS:
-        print(f"fedsim: made for Linux and macOS, not tested on {sys.platform}; on Windows, use WSL 2", file=sys.stderr)
+        print_wrapped(
+            f"fedsim: made for Linux and macOS, not tested on {sys.platform}; on Windows, use WSL 2", file=sys.stderr
+        )
     shown_texts().clear()
     try:
         with _old_names_as_lines():
@@ -149,28 +160,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         places = [f"{Path(file).name} line {line}" for file, line, *_ in user_frames(error)[-3:]]
         where = "" if all(each in str(error) for each in places) else f" (in your code: {', '.join(places)})"
-        print(f"fedsim: {error}{one_line(where)}", file=sys.stderr)
+        print_wrapped(f"fedsim: {error}{one_line(where)}", file=sys.stderr)
         return 2
     except FedsimError as error:
         sys.stderr.write(user_traceback(error))
         # The message may contain lines of a log and names from untrusted files, so print no control characters.
-        print("\n".join(map(one_line, f"fedsim: {error}".split("\n"))), file=sys.stderr)
+        print_wrapped("\n".join(map(one_line, f"fedsim: {error}".split("\n"))), file=sys.stderr)
         return 1
     except ImportError as error:
         if (error.name or "").partition(".")[0] != "flwr" or find_spec("flwr") is None:
             raise
         from fedsim.flower.internals import changed
 
-        print(f"fedsim: {changed(f'cannot be imported ({one_line(str(error))})')}", file=sys.stderr)
+        print_wrapped(f"fedsim: {changed(f'cannot be imported ({one_line(str(error))})')}", file=sys.stderr)
         return 1
     except MemoryError as error:
-        print(f"fedsim: out of memory {error}".rstrip(), file=sys.stderr)
+        print_wrapped(f"fedsim: out of memory {error}".rstrip(), file=sys.stderr)
         return 1
     except Interrupted as interruption:
-        print(f"fedsim: {interruption}", file=sys.stderr)
+        print_wrapped(f"fedsim: {interruption}", file=sys.stderr)
         return 128 + interruption.signal
     except (KeyboardInterrupt, BdbQuit):
-        print("fedsim: interrupted", file=sys.stderr)
+        print_wrapped("fedsim: interrupted", file=sys.stderr)
         return 130
     except BrokenPipeError:  # `fedsim list | head`: discard the rest of the output
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -186,7 +197,7 @@ def _old_names_as_lines() -> Iterator[None]:
         if category is not FedsimDeprecationWarning:
             show_others(message, category, *place)
         elif is_new(str(message)):
-            print(f"fedsim: DeprecationWarning: {one_line(str(message))}", file=sys.stderr)
+            print_wrapped(f"fedsim: DeprecationWarning: {one_line(str(message))}", file=sys.stderr)
 
     if not sys.warnoptions:  # -W and PYTHONWARNINGS take precedence
         warnings.simplefilter("always", FedsimDeprecationWarning)
@@ -267,7 +278,7 @@ def _run(options: argparse.Namespace, words: list[str]) -> int:
     if options.help:
         from fedsim.cli.help import run_help
 
-        print(run_help(Path.cwd()))
+        print_wrapped(run_help(Path.cwd()))
         return 0
     with lasting_objects():
         from fedsim.cli import run
@@ -294,7 +305,7 @@ def _parser() -> argparse.ArgumentParser:
     """
     parser = _Parser(
         prog="fedsim",
-        description="Federated learning simulator: heterogeneous clients, virtual time, deterministic results.",
+        description="Deterministic federated learning simulator: heterogeneous clients, virtual time.",
         epilog=MAIN_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -351,7 +362,7 @@ def _add_compare(commands: argparse._SubParsersAction[_Parser]) -> None:
     compare = commands.add_parser(
         "compare",
         help="tune several methods, and compare them on new seeds with one budget",
-        description="Tune each method's hyperparameters, run it on new seeds, and write tables and a figure.",
+        description="Tune each method, run it on new seeds, and write tables and a figure.",
         epilog=COMPARE_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -549,6 +560,10 @@ class _Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> None:  # type: ignore[override]
         raise ConfigError(message)
+
+    def format_help(self) -> str:
+        """Return the help. Unlike the options, argparse does not fit our descriptions and examples to a terminal."""
+        return wrap(super().format_help(), terminal_width())
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from fedsim.cli.deploy import deployment_settings, run_locally
 from fedsim.configuration.stored import with_auto_checkpoints
 from fedsim.core.errors import ConfigError, Interrupted, warn_once
 from fedsim.core.process import interruptible
+from fedsim.core.terminal import print_wrapped
 from fedsim.flower.checks.deployable import check_min_sites, is_pool_of_nodes
 from fedsim.flower.launch.app_files import LISTED, app_files, listing, write_app
 from fedsim.flower.launch.commands import read_server_commands, write_run_config
@@ -119,7 +120,7 @@ def _resume_on_superlink(folder: Path, run_config: Mapping[str, str], out: Path)
             state = at_superlink if has_superlink else "the superlink has been stopped"
             raise Interrupted(f"{interruption}: {state}", interruption.signal) from None
     finished = load(out)
-    print(finished.describe(), flush=True)
+    print_wrapped(finished.describe())
     print(next_command(finished), file=sys.stderr)
 
 

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import override
+from fedsim.core.terminal import print_wrapped
 from fedsim.devices.converters.devices import Presence
 from fedsim.devices.converters.fedscale import read_behaviour, read_capacity
 from fedsim.devices.converters.flash import read_speeds, read_states
@@ -101,10 +102,12 @@ def _write(out: str, columns: Mapping[str, NDArray[np.float64]], presence: Prese
         if presence.ignored:
             summary += f"; {presence.ignored} devices ignored: never online, or a message cannot be read"
     write_trace(Path(out), devices, times_online, overwrite)
-    print(f"{out}: {len(next(iter(devices.values())))} devices with {', '.join(devices)}")
+    print_wrapped(f"{out}: {len(next(iter(devices.values())))} devices with {', '.join(devices)}")
     if summary:
-        print(summary)
+        print_wrapped(summary)
     group_of = {"seconds_per_step": "compute", "down": "network", "period": "availability"}
     groups = [group for column, group in group_of.items() if column in devices]
-    print("use it: fedsim run " + " ".join(f"{group}=trace {override(f'{group}.path', out)}" for group in groups))
+    print_wrapped(
+        "use it: fedsim run " + " ".join(f"{group}=trace {override(f'{group}.path', out)}" for group in groups)
+    )
     return 0

@@ -17,6 +17,7 @@ from matplotlib.figure import Figure
 from fedsim.core.checks import check_choice, check_number
 from fedsim.core.errors import ConfigError, FedsimError, error_text
 from fedsim.core.outputs import check_outputs
+from fedsim.core.terminal import print_wrapped
 from fedsim.plots.calibration import calibration
 from fedsim.plots.client_curves import chosen_metric, client_legend, client_metrics
 from fedsim.plots.clients import distinct_partitions, participation, partition, topology
@@ -223,7 +224,7 @@ def write_figure(
     figure = make()
     for each in names:
         save(figure, folder, each)
-    print(f"figure: {' '.join(str(folder / each) for each in names)}")
+    print_wrapped(f"figure: {' '.join(str(folder / each) for each in names)}")
     return 0
 
 

@@ -37,6 +37,9 @@ class _HeldOut(NamedTuple):
     share: float
 
 
+HELD_OUT = "Some examples are held out from the clients' training data: "
+
+
 class DataUse(NamedTuple):
     """What a prepared problem does to its data."""
 
@@ -84,7 +87,7 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     }
     has_decided = is_default and (is_scaled or len(encoding.shape) == 3)  # the shape of images
     is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes or surprises)
-    sentence = f"Some examples are held out from the clients' training data: {', '.join(parts)}."
+    sentence = f"{HELD_OUT}{', '.join(parts)}."
     return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry, (sentence,) if held_out else ())
 
 

@@ -16,6 +16,7 @@ from fedsim.report.measures import COSTS, WORDS
 from fedsim.report.run_metrics import reversed_metrics
 from fedsim.report.targets import Target, first_reaching
 from fedsim.report.unpriced import unpriced_work
+from fedsim.report.warning_kinds import RARE_EVALUATIONS
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import began_in, correction_warnings
 from fedsim.runs.grouping.folds import fold_of
@@ -174,7 +175,7 @@ def _rare_evaluations(groups: Groups, target: Target, measure: str) -> list[str]
         if period := _advised_period(groups, target):
             remedy += f" (try {period:g})"
         return [
-            f"group {label}: evaluations are rare, so its {name} to {target.level:g} may be up to "
+            f"group {label}: {RARE_EVALUATIONS}, so its {name} to {target.level:g} may be up to "
             f"{100 * excess / mean:.0f} % {'shorter' if cost == 'time' else 'less'} than shown; {remedy}"
         ]
     return []

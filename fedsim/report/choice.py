@@ -23,6 +23,7 @@ from fedsim.report.run_metrics import late_mean
 from fedsim.report.tables import NONE, TextTable
 from fedsim.report.targets import Target, choose_target, first_reaching
 from fedsim.report.unpriced import unpriced_work
+from fedsim.report.warning_kinds import AT_EDGE
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import label_or_key, validation_twin
@@ -272,7 +273,7 @@ def choose(
             warn(f"{label}: no setting has reached the target with all seeds, so the final value decides")
         for key, side in _edges(best.values, grids or [[each.values for each in candidates]]).items():
             value = best.values[key]
-            line = f"{label}: the best {key}={value} is at the edge of the grid; {edge_remedy(key, value, side)}"
+            line = f"{label}: the best {key}={value} {AT_EDGE}; {edge_remedy(key, value, side)}"
             edge_warnings.append(line)
             warn(line)
     return Choice(candidates, criterion, best, tuple(edge_warnings))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Unpack
 from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, is_output
+from fedsim.core.terminal import print_wrapped
 from fedsim.plots.options import CommandOptions, figure_options
 from fedsim.report.base import FORMATS, TABLE_FILE, file_names
 from fedsim.report.figures import FIGURE_FILES
@@ -20,6 +21,7 @@ from fedsim.report.results_table import STD_FILES, ResultsTable
 from fedsim.report.scenarios import study_figure
 from fedsim.report.tables import TextTable
 from fedsim.report.terminal import printable
+from fedsim.report.warning_kinds import print_by_kind
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 from fedsim.runs.grouping.listed_cases import has_scenarios
@@ -97,7 +99,13 @@ def main(
     make = partial(
         make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
     )
-    report = make(groups or directories, warnings=warnings, extra_tables=tried)
+    if is_whole_study:
+        report = make(directories, warn=warnings.append)
+        names = [name for each in report._outcomes for name in (each.case.label, *each.comparison.groups)]
+        print_by_kind(warnings, names, output.folder and output.folder / "report.md")
+        warnings.clear()
+    else:
+        report = make(groups or directories, warnings=warnings, extra_tables=tried)
 
     has_table = table or (columns, value) != (None, None)
     if report._notice and (has_table or format in ("csv", "latex")):  # these cannot begin with a sentence
@@ -175,7 +183,7 @@ def _write_and_announce(
         else:
             message += older_table(folder)
     # With the formats for other programs, standard output contains only the tables.
-    print(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
+    print_wrapped(printable(message), file=sys.stdout if format in (None, "rich") else sys.stderr)
 
 
 def show_table(table: ResultsTable, format: str | None, folder: Path | None, overwrite: bool) -> None:

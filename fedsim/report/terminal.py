@@ -20,6 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedsim.core.errors import one_line
+from fedsim.core.terminal import terminal_width
 from fedsim.report.tables import TextTable
 
 MAXIMUM_WIDTH = 120
@@ -81,7 +82,8 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     """Print the sentences of a verdict and one table without a frame. The table's heading follows it."""
     terminal = file.isatty()
     console = Console(file=file, color_system="auto" if terminal else None, highlight=False, force_jupyter=False)
-    console.width = min(console.width, OVERVIEW_WIDTH) if terminal else OVERVIEW_WIDTH
+    # A text that is collected here, as for print(report), is likely to go to standard output.
+    console.width = min(terminal_width(file if terminal else None) or OVERVIEW_WIDTH, OVERVIEW_WIDTH)
     for sentence in verdict:
         console.print(Text(printable(one_line(sentence)), style="bold"))
     if not all_columns:

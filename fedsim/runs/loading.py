@@ -12,6 +12,7 @@ from fedsim.core.files import read_json, read_text, read_yaml
 from fedsim.core.log import read_part
 from fedsim.core.repeats import PREFIX, keep_for_run
 from fedsim.core.shell import override
+from fedsim.core.terminal import print_wrapped
 from fedsim.legacy.migrations import FormatError, format_of, upgrade
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.results import Run, read_mapping
@@ -35,7 +36,7 @@ DEPLOYMENT_FILE = "checkpoint/deployment.json"
 def print_warning(line: str) -> None:
     """Print one line on the standard error stream. Within a run, its ``run.log`` gets the line, too."""
     line = one_line(line)
-    print(PREFIX + line, file=sys.stderr)
+    print_wrapped(PREFIX + line, file=sys.stderr)
     keep_for_run(line)
 
 

@@ -41,6 +41,7 @@ def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_cha
         cache.waits = True
     begun = stages.begin()
     foreseen = stages.planner.foresee()
+    stages.print_held(has_report=False)
     pruned = {folder / run for each in foreseen.methods for run in each.pruned}
     found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, stages, cache, pruned))
     intents = {name: found[folder / name] for name in foreseen.runs}

@@ -7,6 +7,7 @@ import hashlib
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.configuration.assemble import Assembly
@@ -22,6 +23,7 @@ from fedsim.data.files import TableFile
 from fedsim.devices.costs import Energy
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.report.choice import values_text
+from fedsim.report.warning_kinds import print_by_kind
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.limits import LIMITS
@@ -116,6 +118,8 @@ class Plan:
         """Doubts about the methods, which also belong on the page of the report."""
         self.printed: list[str] = []
         """The warnings that the constructor has printed, for the report."""
+        self._of_scenarios: dict[str, list[str]] = {}
+        """The scenarios that share a warning, by its text."""
         self.notes: list[str] = []
         """Those of them on shared settings that do not apply to a method. Reports list them, but do not warn again."""
         self.findings: set[str] = set()
@@ -309,6 +313,8 @@ class Plan:
         for label, scenario in study.scenarios.items():
             for key, value in scenario.settings.items():
                 self._check_use(f"scenario {label}: ", key, value, [case for case in cases if case.scenario == label])
+        for line, places in self._of_scenarios.items():
+            print_warning(f"{'; '.join(places)}: {line}")
         for key, values in study.vary.items():
             if key not in LIMITS:
                 self._check_varied(key, values)
@@ -347,9 +353,14 @@ class Plan:
         for (case, _), allowed in self._allowed.items():
             for line in unequal_concurrency(allowed):
                 places.setdefault(line, []).append(case)
-        for line, cases in places.items():
-            self.findings.add(line)
-            print_warning(line if len(cases) == len(self.cases) else f"{'; '.join(cases)}: {line}")
+        self.findings.update(places)
+        lines = [line if len(at) == len(self.cases) else f"{'; '.join(at)}: {line}" for line, at in places.items()]
+        print_by_kind(lines, self.labels, Path("report.md"))
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The labels of the methods and the cases."""
+        return tuple({label for each in self.methods for label in (each.label, each.case) if label})
 
     def _check_use(self, where: str, key: str, value: Any, cases: Sequence[Case]) -> None:
         override, labels = f"{key}={value_text(value)}", {case.label for case in cases}
@@ -357,13 +368,13 @@ class Plan:
         errors = self._errors(override, methods)
         is_replaced = any(each.name in self._replaced.get(override, ()) for each in methods)
         if unreached := unreached_line(self.study, key, value, methods, is_of_scenario=bool(where)):
-            self._warn_now(where + unreached)
+            self._warn_now(unreached, where)
         is_used = is_replaced or key.startswith("~") or override in self._kept(methods)
         if is_used or self._is_left_over(key, override, labels, is_dropped=bool(errors)):
             if errors:
                 who = self._who(errors, methods)
                 self.notes.append(where + left_out_line([override], who, errors.values()))
-                self._warn_now(self.notes[-1])
+                self._warn_now(self.notes[-1].removeprefix(where), where)
         elif errors:
             *bases, _, typed = self.study.layers
             is_inherited = not where and key not in typed and (key in merged(*bases) or typed.keys() & GROUPS)
@@ -371,7 +382,7 @@ class Plan:
             raise ConfigError(f"{where}{next(iter(errors.values()))}{hint}")
         elif not unreached:
             owner = "method" if cases else "scenario"
-            self._warn_now(f"{where}{override}: has no effect, because every {owner} has its own value; leave it out")
+            self._warn_now(f"{override}: has no effect, because every {owner} has its own value; leave it out", where)
 
     def _is_left_over(self, key: str, override: str, cases: Collection[str], is_dropped: bool) -> bool:
         """Return whether a file has a shared setting for methods that the study leaves out of its base."""
@@ -435,9 +446,12 @@ class Plan:
                 texts.append(method.case if is_whole else f"{method.label} ({method.case})")
         return tuple(dict.fromkeys(texts))
 
-    def _warn_now(self, line: str) -> None:
-        self.printed.append(line)
-        print_warning(line)
+    def _warn_now(self, line: str, where: str = "") -> None:
+        self.printed.append(where + line)
+        if where:
+            self._of_scenarios.setdefault(line, []).append(where.removesuffix(": "))
+        else:
+            print_warning(line)
 
     def _check(self, method: Method, point: Mapping[str, Any]) -> None:
         is_tuned = len(method.points) > 1

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from fedsim.core.errors import FedsimError
 from fedsim.report.choice import NO_VALUES, values_text
 from fedsim.report.making import report_of_cases
+from fedsim.report.warning_kinds import print_by_kind
 from fedsim.runs import Run, is_complete, print_warning
 from fedsim.runs.grouping.stored_study import plan_statuses
 from fedsim.runs.grouping.study_plan import StudyPlan
@@ -33,6 +34,7 @@ from fedsim.studies.stage_runs import Launcher as Launcher
 from fedsim.studies.stage_runs import StageRuns
 from fedsim.studies.study import Study, in_fold
 from fedsim.studies.tuning import Tuning
+from fedsim.sweeps.run_lines import print_hints
 from fedsim.sweeps.stops import Stop, StoppedError
 
 
@@ -60,6 +62,8 @@ class Stages:
         self._lost: list[Sequence[str]] = []
         """The failed final runs, as the study's record has them."""
         self._has_launched = False
+        self._held: list[str] = []
+        """The warnings that wait for the end of a stage, when others of their kind can be counted."""
 
     @cached_property
     def cache(self) -> RunCache:
@@ -68,13 +72,22 @@ class Stages:
 
     def _warn(self, line: str) -> None:
         line = with_python_forms(line, OF_COMPARE)
-        if line not in self.warnings:
-            self.warnings.append(line)
+        if line in self.warnings:
+            return
+        self.warnings.append(line)
+        if line.startswith(self.plan.labels):
+            self._held.append(line)
+        else:
             print_warning(line)
 
-    def _print_unless_shown(self, line: str) -> None:
+    def _hold_unless_shown(self, line: str) -> None:
         if not line.endswith(tuple(self.plan.findings)):
-            print_warning(line)
+            self._held.append(line)
+
+    def print_held(self, has_report: bool = True) -> None:
+        """Print the warnings that wait: one of each kind, or all if no report will list them."""
+        print_by_kind(self._held, self.plan.labels, self.folder / "report.md" if has_report else None)
+        self._held.clear()
 
     def begin(self) -> Beginning:
         """Prepare the stages and :attr:`planner`. Only the cache may change the folder."""
@@ -101,7 +114,14 @@ class Stages:
         Raises:
             FedsimError: if no method has a complete run, or stopped runs remain.
         """
+        try:
+            return self._run(given)
+        finally:
+            self.print_held(has_report=False)
+
+    def _run(self, given: GivenStudy | None) -> StudyResult:
         study, record, caveats, tuning_runs, final = self.begin()
+        self.print_held()
         foreseen = self.planner.foresee()
         record.write(self.folder)  # a study that is stopped may have results, too
         self._store(foreseen)
@@ -109,6 +129,7 @@ class Stages:
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
+        self.print_held()
         self.failed += tuning_runs.failed.values()
         chosen, decided = chosen_values(self.plan, choices), self.planner.after(tuning, choices)
         self._store(decided)
@@ -137,7 +158,9 @@ class Stages:
         ]
         self.warnings += unknown_key_warnings(study.limitations, groups)
         notes += [*self.plan.notes, *left_out_notes(study.limitations, groups)]
-        report = report_of_cases(cases, self._print_unless_shown, self.warnings, notes, caveats=caveats)
+        report = report_of_cases(cases, self._hold_unless_shown, self.warnings, notes, caveats=caveats)
+        self.print_held()
+        print_hints(run.path for runs in groups.values() for run in runs if run.path)
         record._replace(warnings=self.warnings, notes=notes, caveats=caveats, failed=self._lost).write(self.folder)
         text = chosen_text(study, self.plan, chosen)
         return StudyResult(study, self.folder, report, chosen, choices, self.failed, cases, text, decided)

@@ -11,6 +11,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError
 from fedsim.core.repeats import is_new
+from fedsim.problems.data_use import HELD_OUT
 from fedsim.runs import print_warning
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.preparation.memory import check_memory
@@ -134,9 +135,14 @@ class RunChecks(Inputs):
 
 def print_about_data(lines: Sequence[str], progress: LiveProgress) -> None:
     """Print the opening lines of all runs' problems, once for a command. Studies and searches launch repeatedly."""
-    if is_new("\n".join(lines)):
-        for line in lines:
-            progress.print(line)
+    if not list(filter(is_new, lines)):
+        return
+    held_out = [line for line in lines if line.startswith(HELD_OUT)]
+    if held_out and progress.console.is_terminal:  # one sentence for all data sets
+        shares = "; or ".join(line.removeprefix(HELD_OUT).removesuffix(".") for line in held_out)
+        lines = [*(line for line in lines if line not in held_out), f"{HELD_OUT}{shares}."]
+    for line in lines:
+        progress.print(line)
 
 
 def print_alike_once(lines: Sequence[str]) -> None:

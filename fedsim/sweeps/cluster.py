@@ -108,6 +108,7 @@ class ClusterRuns:
             Interrupted: after a signal, when the runs in the shared folder are saved.
         """
         self._waiting = list(runs)
+        self._runner.lines.expect(run.path.name for run in runs)
         self._node_waits = {gpus: NodeWait(self._ray, gpus) for gpus in {run.gpus for run in runs}}
         began = time.monotonic()
         with SignalHandler() as signals, self._command() as command, LiveProgress(self._index.folder.name) as progress:
@@ -255,7 +256,7 @@ class ClusterRuns:
             if path == run.path:
                 self._index.set(path.name, status=pause_status(path) or "complete")
             if self._runner.verbose and not pause_status(path):
-                print(load(path).describe())
+                print(self._runner.lines.line(load(path)))
 
     def _on_broken(self, run: ClusterRun, error: Exception | None, node: Any) -> None:
         """Handle a task that has ended with an error of Ray, or else by a signal. ``node`` is from ``ray.nodes()``."""

@@ -49,6 +49,7 @@ from fedsim.runs.storage.resuming import ChangedError, only_limits
 from fedsim.sweeps.inputs import Planned, data_key
 from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
 from fedsim.sweeps.outdated import Redo
+from fedsim.sweeps.run_lines import RunLines
 from fedsim.sweeps.shared_data import with_shared_data
 from fedsim.sweeps.stops import OtherProcessorError
 
@@ -270,6 +271,7 @@ class MemberRunner:
         offers_redo: whether the command has the flag ``--redo``. A study does not.
         warn: prints the warning about ``values``.
         check_identity: may reject a prepared run before any file is written or deleted.
+        lines: makes the line of ``verbose``.
     """
 
     allow_changes: bool = False
@@ -291,6 +293,7 @@ class MemberRunner:
     offers_redo: bool = True
     warn: Warn = print_once
     check_identity: IdentityCheck | None = None
+    lines: RunLines = field(default_factory=RunLines)
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Call :meth:`run` for the present job of Hydra.
@@ -361,7 +364,7 @@ class MemberRunner:
                 continue
             self._warn_of_values()
             if self.verbose:
-                print(run.describe())
+                print(self.lines.line(run))
             path = run.path or path  # a run of an earlier release may have been computed again in another folder
             break
         return Objective.of(assembly).score(load(path)) if is_search else None

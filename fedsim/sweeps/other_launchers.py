@@ -120,6 +120,7 @@ class OtherLauncher(Launcher):
     def _results(self, job_overrides: Sequence[Sequence[str]], first_number: int) -> Sequence[JobReturn]:
         if not type(self._launcher).__module__.startswith("hydra_plugins.hydra_submitit_launcher"):
             return self._launcher.launch(job_overrides, initial_job_idx=first_number)
+        self._runner.lines.width = None  # these jobs print to files
         stored = [self._stored_result(each, number) for number, each in enumerate(job_overrides, first_number)]
         with _results_of_lost_jobs(), _submitting_only([each is None for each in stored]):
             new = iter(self._launcher.launch(job_overrides, initial_job_idx=first_number))

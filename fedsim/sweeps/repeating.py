@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from fedsim.configuration.choices import GROUPS, is_extra_choice
 from fedsim.core.errors import one_line
+from fedsim.core.terminal import print_wrapped
 
 _OF_THE_SWEEP = re.compile(r"\+*(out=|overwrite=|hydra[./](?!searchpath))")
 _QUOTED_CHOICE = re.compile(rf'^({"|".join(GROUPS)})="(\w+)"$')
@@ -28,4 +29,4 @@ def print_repetition(name: str, overrides: Sequence[str], pool: str) -> None:
         texts = [repr(each) for each in (*words, "hydra/launcher=basic") if each not in classes]
         command = f"fedsim.sweep({', '.join([*texts, *classes])})"
     whole = "".join(map(one_line, command))  # a long command must not lose its middle
-    print(f"fedsim: {one_line(name)}: to repeat it alone: {whole}", file=sys.stderr)
+    print_wrapped(f"fedsim: {one_line(name)}: to repeat it alone: {whole}", file=sys.stderr)

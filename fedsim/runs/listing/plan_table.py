@@ -12,6 +12,7 @@ from itertools import zip_longest
 from rich.cells import cell_len
 
 from fedsim.core.errors import one_line
+from fedsim.core.terminal import print_wrapped
 from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
 from fedsim.runs.pause_marks import PAUSED
 from fedsim.runs.status import STATUSES, WAITING
@@ -81,7 +82,7 @@ def wrapped(text: str) -> list[str]:
 def print_text(text: str) -> None:
     """Print a text, with escapes for the characters that the terminal lacks."""
     encoding = sys.stdout.encoding or "utf-8"
-    print(text.encode(encoding, "backslashreplace").decode(encoding))
+    print_wrapped(text.encode(encoding, "backslashreplace").decode(encoding))
 
 
 def by_label(plan: StudyPlan) -> dict[str, list[MethodPlan]]:
