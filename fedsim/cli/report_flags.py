@@ -29,7 +29,7 @@ def add_figure_flags(parser: argparse.ArgumentParser) -> None:
         action="append",
         dest="labels",
         metavar="GROUP=TEXT",
-        help="another label for a group, a strategy or a varied setting, such as 'fedavg=Baseline'; may be repeated",
+        help="another label for a group, strategy, varied setting or value, such as 'fedavg=Baseline'; may be repeated",
     )
     parser.add_argument(
         "--band",

@@ -17,7 +17,7 @@ from fedsim.core.log import PERSONAL
 from fedsim.plots.curves import MAXIMUM_VALUE, X_LABELS
 from fedsim.plots.legends import explain
 from fedsim.plots.single_run import first_run
-from fedsim.plots.style import COLOURS, ROUND_STEPS, axes_for, format_axes, group_line, ink, label_size
+from fedsim.plots.style import COLOURS, ROUND_STEPS, axes_for, format_axes, group_line, ink, label_size, percent_ticks
 from fedsim.plots.text import literal
 from fedsim.plots.theme import own_cycle
 from fedsim.runs import Run, main_metric
@@ -73,7 +73,9 @@ def client_metrics(
     if x != "time":
         drawn.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, integer=True))
     drawn.set_xlabel(literal(X_LABELS.get(x, f"{run.clock} time (s)")), fontsize=label_size())
-    name = readable_name(metric, labels_of([[run]]))
+    labels = labels_of([[run]])
+    name = labels.get(metric) or readable_name(metric, labels)
+    percent_ticks(drawn.yaxis, name, [values])
     drawn.set_ylabel(f"{literal(name)}\nof each client (seed {run.seed})", fontsize=label_size())
     if ax is None:
         explain(drawn, client_legend([drawn]), "", True)

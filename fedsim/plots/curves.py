@@ -32,11 +32,13 @@ from fedsim.plots.style import (
     first_panel,
     format_axes,
     format_logarithmic_ticks,
+    has_percent_ticks,
     ink,
     keep_in_view,
     label_size,
     new_figure,
     own_panels,
+    percent_ticks,
     propose_ylim,
     share_y,
     shown_y,
@@ -45,7 +47,7 @@ from fedsim.plots.text import literal
 from fedsim.runs import Run, main_metric
 from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Groups, Runs, as_groups, prefer_evaluated, without_references
-from fedsim.runs.meanings import metric_title, readable_name
+from fedsim.runs.meanings import labelled_title, metric_title, readable_name
 from fedsim.runs.own_rows import OWN_ROWS, is_judged_on_other_sites, own_means
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
@@ -159,6 +161,7 @@ def draw_curves(
     _label_axes(ax, x, metric, all_runs, plot.geometric and any(len(group) > 1 for group in groups.values()))
     set_limits(ax, options)
     format_logarithmic_ticks(ax)
+    percent_ticks(ax.yaxis, labels_of([all_runs]).get(metric, ""), (run.column(metric) for run in all_runs))
     return _note(among or groups, plot, drawn.on_own_rows)
 
 
@@ -231,10 +234,11 @@ def _label_axes(ax: Axes, x: XAxis, metric: str, runs: Sequence[Run], geometric:
     time_label = f"{clocks.pop()} time (s)" if len(clocks) == 1 else "time (s)"
     ax.set_xlabel(literal(X_LABELS.get(x, time_label)), fontsize=label_size())
     labels = labels_of([runs])
-    plain_title = readable_name(metric, labels)
+    plain_title = labels.get(metric) or readable_name(metric, labels)
     if geometric:
         plain_title += " (geometric mean)"
-    title = plain_title if metric in labels else metric_title(metric, runs, plain_title)
+    is_labelled = labelled_title(metric, runs, labels) == readable_name(metric, labels)
+    title = plain_title if metric in labels or is_labelled else metric_title(metric, runs, plain_title)
     ax.set_ylabel(literal(title.replace(" on ", "\non ", 1) if len(title) > 30 else title), fontsize=label_size())
     if x in ("round", "updates") and ax.get_xscale() == "linear":
         ax.xaxis.set_major_locator(MaxNLocator("auto", steps=ROUND_STEPS, integer=True))
@@ -382,7 +386,7 @@ def overview_figure(
     if isinstance(x, str) or not x:
         raise ConfigError(f"x={x}: must be a list with the axis of each panel, such as ['time']")
     if ax is None:
-        figure = new_figure(COLUMN if len(x) == 1 else 2.75 * len(x), 2.35)
+        figure = new_figure(COLUMN if len(x) == 1 else max(5.5, 2.25 * len(x)), 2.35)
         panels = list(figure.subplots(1, len(x), sharey=True, squeeze=False)[0])
     else:
         panels = own_panels(ax, len(x))
@@ -412,7 +416,8 @@ def draw_overview(
     if len(handles) > MAXIMUM_LEGEND:
         handles, name = [], f"{len(groups)} groups, too many for a legend" + (f"; {name}" if name else "")
     if targets:
-        label = f"target {', '.join(f'{target:g}' for target in targets)}"
+        levels = (f"{100 * each:g} %" if has_percent_ticks(first.yaxis) else f"{each:g}" for each in targets)
+        label = f"target {', '.join(levels)}"
         if target_metric and target_metric != metric:
             label += f" ({readable_name(target_metric, labels_of(groups.values()))})"
         for panel in others:

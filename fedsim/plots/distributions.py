@@ -14,7 +14,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.plots.legends import explain_lines
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style
-from fedsim.plots.style import axes_for, axis_label, format_axes, label_size, propose_ylim
+from fedsim.plots.style import axes_for, axis_label, format_axes, label_size, percent_ticks, propose_ylim
 from fedsim.runs import Run
 from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Runs, as_groups, without_references
@@ -104,13 +104,15 @@ def client_accuracy(
         drawn.add_line(line)
     drawn.autoscale_view()
     propose_ylim(drawn, 0, 1.02)
-    name = readable_name(metric, labels_of(groups.values()))
+    labels = labels_of(groups.values())
+    name = labels.get(metric) or readable_name(metric, labels)
     drawn.set_xlabel(
         axis_label(drawn, f"final {name} on held-out examples of a client", ax is None),
         fontsize=label_size(),
     )
     drawn.set_ylabel("share of clients", fontsize=label_size())
     format_axes(drawn, from_zero=False)
+    percent_ticks(drawn.xaxis, name, [drawn.dataLim.intervalx])
     explain_lines(drawn, groups, looks, "", ax is None)
     return drawn
 

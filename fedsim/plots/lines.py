@@ -92,6 +92,8 @@ class Looks:
         self.groups, self.legend, self.is_ordered = groups, style.get("legend"), style.get("order") is not None
         self.setting = ""
         """The label of a study's varied setting, as a text for matplotlib."""
+        self.values: dict[str, str] = {}
+        """The same for each of its values."""
         self._remarks = remarks or {}
         names = _names(groups)
         self._order = in_order(style.get("order"), names)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from fedsim.core.method_names import METHOD_NAMES
 from fedsim.runs import Run
 from fedsim.runs.choice_names import choice_of
-from fedsim.runs.grouping.group_list import labels_of
+from fedsim.runs.grouping.cases import value_name
+from fedsim.runs.grouping.group_list import ListedRun, labels_of
 from fedsim.runs.grouping.labels import own_mark, strategy_name
 
 # Runs from Python have the name of their class, such as AfaCd, in lower case.
@@ -33,6 +35,19 @@ def method_of(run: Run) -> str:
 
 
 def shown_label(label: str, runs: Sequence[Run]) -> str:
+    """Return :func:`method_label` with names in place of a graph and of a study's varied value."""
+    start, equals, value = label.rpartition("=")
+    if equals and isinstance(runs[0], ListedRun) and label != runs[0].method:
+        label = f"{start}={labels_of([runs]).get(value, value)}"
+    return method_label(with_graph_name(label), runs)
+
+
+def with_graph_name(label: str) -> str:
+    """Return the label of a group with the name of its graph, such as ``topology=Watts-Strogatz``."""
+    return re.sub(r"(?<=\btopology=)\w+", lambda found: value_name("topology", found[0], {}), label)
+
+
+def method_label(label: str, runs: Sequence[Run]) -> str:
     """Return the label of a group for a paper: ``fedbuff, buffer_size=5`` becomes ``FedBuff, buffer_size=5``."""
     for key, text in labels_of([runs]).items():
         label = label.replace(f", {key}=", f", {text}=")

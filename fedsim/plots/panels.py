@@ -93,9 +93,11 @@ def label_edges(panels: Sequence[Axes]) -> None:
 
 def case_title(case: Case, looks: Looks) -> str:
     """Return the label of a case with the scenario and the value on separate lines."""
-    return "\n".join(
-        filter(None, (literal(case.scenario), case.setting and f"{looks.setting} = {literal(case.value)}"))
-    )
+    value = looks.values[case.value]
+    has_only_value_name = value != literal(case.value) and looks.setting == literal(case.setting)
+    if case.setting and not has_only_value_name:
+        value = f"{looks.setting} = {value}"
+    return "\n".join(filter(None, (literal(case.scenario), value)))
 
 
 def all_methods(cases: Sequence[Case]) -> Groups:
@@ -107,13 +109,17 @@ def all_methods(cases: Sequence[Case]) -> Groups:
 
 
 def case_looks(cases: Sequence[Case], style: StyleOptions | None, ax: Axes | None = None) -> Looks:
-    """Return the looks of the methods of all cases. The option ``labels`` may also name the varied setting."""
-    style, key, text = style or {}, cases[0].setting, literal(cases[0].setting_name)
-    if isinstance(labels := style.get("labels"), Mapping) and key in labels:
-        text = own_labels(labels, {key: [key]})[key]
-        style = {**style, "labels": {name: each for name, each in labels.items() if name != key}}
-    looks = Looks(all_methods(cases), style, ax)
-    looks.setting = text
+    """Return the looks of the methods of all cases. ``labels`` may also name the varied setting and its values."""
+    style, methods = style or {}, all_methods(cases)
+    texts = {case.value: literal(case.value_name) for case in cases} | {
+        cases[0].setting: literal(cases[0].setting_name)
+    }
+    if isinstance(labels := style.get("labels"), Mapping):
+        own = {str(key): text for key, text in labels.items() if str(key) in texts and key not in methods}
+        texts |= own_labels(own, {key: [key] for key in own})
+        style = {**style, "labels": {key: text for key, text in labels.items() if str(key) not in own}}
+    looks = Looks(methods, style, ax)
+    looks.setting, looks.values = texts[cases[0].setting], texts
     return looks
 
 
@@ -132,6 +138,8 @@ def case_curves(
     """
     places = [(case, axis) for axis in x for case in cases]
     values = len({case.value for case in cases})
+    if len(x) > 1 and len(cases) <= 4:  # a row for each axis
+        values = len(cases)
     figure, panels = panel_grid([case_title(case, looks) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
     methods, name, target = looks.select(all_methods(cases)), "", list[Artist]()
     by_metric: dict[Hashable, list[Axes]] = {}

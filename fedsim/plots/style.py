@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import matplotlib
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.axis import Axis
 from matplotlib.figure import Figure
-from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
-from matplotlib.ticker import AutoMinorLocator, LogLocator, MaxNLocator, NullFormatter, ScalarFormatter
-from numpy.typing import NDArray
+from matplotlib.ticker import AutoMinorLocator, Formatter, LogLocator, MaxNLocator, NullFormatter, ScalarFormatter
+from numpy.typing import ArrayLike, NDArray
 
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.outputs import output
+from fedsim.plots.layout import FittingLayout
 from fedsim.plots.text import artist_label, fitted, literal
 from fedsim.plots.theme import font_size, has_own_frame, magnification, setting
 
@@ -65,9 +66,9 @@ def new_figure(width: float, height: float) -> Figure:
     return _NotebookFigure(figsize=(width * magnification(), height * magnification()), layout=_layout())
 
 
-def _layout() -> ConstrainedLayoutEngine:
+def _layout() -> FittingLayout:
     # The padding separates the last tick of a panel from the first tick of the next one.
-    return ConstrainedLayoutEngine(w_pad=0.05, h_pad=0.04, wspace=0.03)
+    return FittingLayout(w_pad=0.05, h_pad=0.04, wspace=0.03)
 
 
 def prepare_for_colorbars(figure: Figure) -> None:
@@ -185,6 +186,23 @@ def format_axes(ax: Axes, *, from_zero: bool = True) -> None:
             ax.yaxis.set_minor_locator(AutoMinorLocator(2))
 
 
+class _PercentTicks(Formatter):
+    def __call__(self, x: float, pos: int | None = None) -> str:
+        return self.fix_minus(f"{round(100 * x, 10) + 0:g}")
+
+
+def percent_ticks(axis: Axis, label: str, values: Iterable[ArrayLike]) -> None:
+    """Write the ticks in percent if the user's label has ``%``, unless values above 1 are in percent already."""
+    if "%" in label and not any((np.asarray(each, dtype=float) > 1).any() for each in values):
+        axis.set_major_formatter(_PercentTicks())
+        axis.set_minor_formatter(NullFormatter())
+
+
+def has_percent_ticks(axis: Axis) -> bool:
+    """Return whether :func:`percent_ticks` has changed an axis."""
+    return isinstance(axis.get_major_formatter(), _PercentTicks)
+
+
 def propose_ylim(ax: Axes, low: float | None, high: float | None) -> None:
     """Set the limits of the y axis unless the user has set them. A later line or scale still adjusts them."""
     if ax.get_autoscaley_on():
@@ -198,6 +216,7 @@ def share_y(panels: Sequence[Axes], link: bool) -> None:
         if len(alike) == 1:
             continue
         ends = [end for panel in alike for end in panel.get_ylim()]
+        in_percent = all(has_percent_ticks(panel.yaxis) for panel in alike)
         for panel in alike:
             if link and panel is not alike[0]:
                 panel.sharey(alike[0])
@@ -205,6 +224,8 @@ def share_y(panels: Sequence[Axes], link: bool) -> None:
                 panel.set_yscale("log", nonpositive="mask")
             panel.set_ylim(min(ends), max(ends), auto=None)
             format_logarithmic_ticks(panel)
+            if in_percent:
+                percent_ticks(panel.yaxis, "%", ())
 
 
 def shown_y(ax: Axes) -> tuple[float, ...]:

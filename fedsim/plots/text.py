@@ -18,6 +18,7 @@ ZERO_WIDTH_SPACE = "\u200b"
 
 _FORMULA = re.compile(r"(?<!\\)\$.*?(?<!\\)\$")
 _TEX = {
+    "ő": r"\H{o}",
     **{each: f"\\{each}" for each in "$&#_%{}"},
     **{each: f"\\text{name}{{}}" for each, name in
        {"\\": "backslash", "^": "asciicircum", "~": "asciitilde", "<": "less", ">": "greater", "|": "bar"}.items()},

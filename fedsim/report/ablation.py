@@ -33,6 +33,10 @@ class Ablation(NamedTuple):
     method: str
     ranking: Ranking
 
+    def value_name(self, value: str) -> str:
+        """Return a value as tables name it."""
+        return replace(self.outcome.case, value=value).value_name
+
     @property
     def title(self) -> str:
         """The measure in words."""
@@ -85,7 +89,7 @@ def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
                 value: [other for other in ranking.order if ranking.beats(value, other)] for value in ranking.order
             }
             if winner := next((value for value in beaten if beaten[value]), None):
-                losers = _names(beaten[winner])
+                winner, losers = each.value_name(winner), _names(list(map(each.value_name, beaten[winner])))
                 clauses.append(f"for {_name(each.method)}, {_name(winner)} is significantly better than {losers}")
             else:
                 (level if ranking.is_tested else untested).append(each.method)
@@ -171,7 +175,8 @@ def _rows(ablation: Ablation) -> Iterator[list[Cell]]:
             text = pair_text(ranking, value, ranking.order[0], _in_points(ablation))
             wins = f"{pair.wins}/{pair.seeds}" if pair.seeds else NONE
             texts = [text, wins, NONE if math.isnan(pair.effect) else p_text(pair.p)]
-        yield list(map(Cell, (shown_label(method, ablation.outcome.comparison.groups[method]), value, *texts)))
+        name = shown_label(method, ablation.outcome.comparison.groups[method])
+        yield list(map(Cell, (name, ablation.value_name(value), *texts)))
 
 
 def ablation_csv(found: Sequence[Ablation]) -> str:

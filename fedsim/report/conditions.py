@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import FedsimError
+from fedsim.report.warning_kinds import UNEQUAL_WORK
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.labels import strategy_name
@@ -91,9 +92,7 @@ def _unequal_work(groups: Groups) -> list[str]:
             extremes = (choose(examples_per_update.items(), key=lambda each: each[1]) for choose in (min, max))
             examples_per_update = dict(extremes)
         texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
-        lines.append(
-            f"groups differ in local work (examples per update: {texts}); for a fair comparison, set time_limit"
-        )
+        lines.append(f"{UNEQUAL_WORK} (examples per update: {texts}); for a fair comparison, set time_limit")
     return lines
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, cast
 
@@ -31,13 +32,14 @@ from fedsim.plots.style import (
     label_size,
     new_figure,
     own_panels,
+    percent_ticks,
     save,
     share_y,
     titled,
 )
 from fedsim.plots.text import literal, wrapped
 from fedsim.report.measures import COSTS, OWN, WORDS
-from fedsim.report.overview import last_fifth
+from fedsim.report.overview import goal_text, last_fifth
 from fedsim.report.paper import Outcome, _over_seeds, _period, tie_text
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
@@ -62,6 +64,15 @@ def main_axis(outcomes: Sequence[Outcome], options: CurveOptions) -> XAxis:
     axes: dict[str | None, XAxis] = {"bytes": "bytes", "rounds": "round"}
     found = {axes.get(each.measure, "time") if each.measure in COSTS else _budget_axis(each) for each in outcomes}
     return found.pop() if len(found) == 1 and not options.get("xlim") else "time"
+
+
+def with_rounds(x: Sequence[XAxis], outcomes: Sequence[Outcome], ax: OwnAxes) -> list[XAxis]:
+    """Return default panels, and one of rounds if the compared runs share a budget of rounds and the figure is new."""
+    for each in outcomes:
+        runs = [run for runs in without_references(each.comparison.groups).values() for run in runs]
+        if _budget_axis(each) != "round" or len({str(run.setting("rounds")) for run in runs}) > 1:
+            return list(x)
+    return [*x, "round"] if ax is None and "round" not in x else list(x)
 
 
 def _budget_axis(outcome: Outcome) -> XAxis:
@@ -94,7 +105,7 @@ def comparison_figure(outcome: Outcome, x: Sequence[Panel], options: FigureOptio
     if not with_ratios:
         return overview_figure(*curves, ax)
     if ax is None:
-        figure = new_figure(PAGE + 2.5 * (len(axes) - 1), max(2.6, _ratios_height([outcome], looks)))
+        figure = new_figure(PAGE + 2.5 * max(0, len(axes) - 2), max(2.6, _ratios_height([outcome], looks)))
         widths = [*[1.6] * len(axes), 1]
         *panels, last = figure.subplots(1, len(widths), width_ratios=widths)
         for panel in panels[1:]:
@@ -119,7 +130,7 @@ def curve_panels(outcomes: Sequence[Outcome], x: Sequence[Panel] | None, options
         cases.append(replace(each.case, groups=groups, metric=each.comparison.target.metric, targets=_levels(each)))
     if isinstance(x, str):
         raise ConfigError(f"x={x}: must be a list of axes, such as ['time']")
-    axes = [each for each in x or () if each != RATIOS] or [main_axis(outcomes, options)]
+    axes = [each for each in x or () if each != RATIOS] or with_rounds([main_axis(outcomes, options)], outcomes, ax)
     return case_curves(cases, axes, options, looks_of(outcomes, options, ax), remark=_divergences(outcomes), ax=ax)
 
 
@@ -169,6 +180,8 @@ def _ratio_panel(ax: Axes, outcome: Outcome, looks: Looks, inches: float) -> Non
     is_points = outcome.in_per_cent and measure not in COSTS
     draw_ratios(ax, ranking, baseline, looks, 100 if is_points else 1)
     metric, goal = literal(ranking.name), literal(outcome.goal if measure in COSTS else "")
+    if "%" in outcome.metric_label and outcome.in_per_cent:
+        goal = literal(goal_text(outcome.comparison.target, percent=True))
     if measure == "late":
         metric = literal(f"mean {outcome.short_name} {last_fifth(outcome.comparison)}")
     elif measure == OWN:
@@ -222,9 +235,9 @@ def vary_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
         draw_points(ax, points, looks, is_ordered, _is_relative(row))
         if not is_ordered:
             ax.set_xlim(-0.5, len(values) - 0.5)
-        is_crowded = len(values) * max(map(len, values)) > 28
+        is_crowded = len(values) * max(len(looks.values[each]) for each in values) > 28
         turned: dict[str, Any] = {"rotation": 35, "ha": "right", "rotation_mode": "anchor"} if is_crowded else {}
-        texts = [literal(wrapped("∞" if each == "inf" else each, 1.0)) for each in places]
+        texts = [literal("∞") if looks.values[each] == "inf" else wrapped(looks.values[each], 1.0) for each in places]
         ax.set_xticks(list(places.values()), texts, **turned)
         ax.set_xticks([], minor=True)
         ax.set_xlabel(looks.setting, fontsize=label_size())
@@ -238,14 +251,8 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
 
     The cost is the traffic; or the time if the traffic is the budget. Lines join the values of a varied setting.
     """
-    runs = [runs[0] for each in outcomes for runs in each.comparison.groups.values() if not is_reference(runs[0])]
-    is_time = all(run.setting("bytes") is not None for run in runs) and outcomes[0].case.setting != "bytes"
-
-    def cost(outcome: Outcome, label: str) -> float:
-        total = outcome.comparison.totals[label]
-        if is_reference(outcome.comparison.groups[label][0]):
-            return 1.0
-        return total.time.mean if is_time else total.bytes.mean / MEGABYTE
+    is_time = _costs_are_times(outcomes)
+    cost = partial(_total_cost, is_time)
 
     def draw(ax: Axes, row: Sequence[Outcome], looks: Looks) -> bool:
         methods = looks.groups
@@ -263,7 +270,7 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
         if varied:
             for each in row:
                 for x, y in _points([each], cost, style).get(str(varied), ()):
-                    text = literal(wrapped(each.case.value, 1.0))
+                    text = wrapped(looks.values[each.case.value], 1.0)
                     ax.annotate(
                         text, (x, y.value), (4, -8), textcoords="offset points", fontsize=note_size(), color=ink()
                     )
@@ -273,6 +280,27 @@ def cost_figure(outcomes: Sequence[Outcome], width: float | None = None, style: 
 
     setting = looks_of(outcomes, style).setting
     return _metric_figure(outcomes, draw, width, style, f"; a point for each value of {setting}" if setting else "")
+
+
+def _costs_are_times(outcomes: Sequence[Outcome]) -> bool:
+    runs = [runs[0] for each in outcomes for runs in each.comparison.groups.values() if not is_reference(runs[0])]
+    return all(run.setting("bytes") is not None for run in runs) and outcomes[0].case.setting != "bytes"
+
+
+def _total_cost(is_time: bool, outcome: Outcome, label: str) -> float:
+    total = outcome.comparison.totals[label]
+    if is_reference(outcome.comparison.groups[label][0]):
+        return 1.0
+    return total.time.mean if is_time else total.bytes.mean / MEGABYTE
+
+
+def has_equal_costs(outcomes: Sequence[Outcome]) -> bool:
+    """Return whether the costs in each panel of :func:`cost_figure` are within 1 % of each other."""
+    is_time, costs = _costs_are_times(outcomes), dict[str, list[float]]()
+    for each in outcomes:
+        for label in without_references(each.comparison.groups):
+            costs.setdefault(each.case.scenario, []).append(_total_cost(is_time, each, label))
+    return all(max(each) <= 1.01 * min(each) for each in costs.values())
 
 
 def _shows_deviation(options: Mapping[str, Any] | None) -> bool:
@@ -320,9 +348,8 @@ def _metric_figure(
         row = [each for each in outcomes if each.case.scenario == scenario]
         is_joined |= draw(panel, row, looks)
         target = row[0].comparison.target
-        panel.set_ylabel(
-            literal(wrapped(target.labels.get(target.metric, row[0].metric_name), 1.7)), fontsize=label_size()
-        )
+        panel.set_ylabel(literal(wrapped(row[0].metric_label or row[0].metric_name, 1.7)), fontsize=label_size())
+        percent_ticks(panel.yaxis, row[0].metric_label, (line.get_ydata() for line in panel.lines))
         if panel.has_data():
             data = data_of(runs for each in row for runs in each.comparison.groups.values())
             by_metric.setdefault((target.metric, data), []).append(panel)

@@ -15,7 +15,7 @@ from fedsim.report.terminal import UNDECIDED_PLACE, VERSUS, column_key
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.runs.meanings import metric_title, readable_name
+from fedsim.runs.meanings import labelled_title, readable_name
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
@@ -143,7 +143,7 @@ def _heading(comparison: Comparison, ranking: Ranking, measure: str, has_tests: 
             parts.append(MISSES)
     if target.metric != "round":
         runs = [run for runs in comparison.groups.values() for run in runs]
-        title = metric_title(target.metric, runs, readable_name(target.metric, target.labels))
+        title = labelled_title(target.metric, runs, target.labels)
         parts.append(f"Late: mean {title} {last_fifth(comparison)}")
     if set(ranking.first) - {*ranking.best, *ranking.untested}:
         parts.append(NOT_SIGNIFICANT)

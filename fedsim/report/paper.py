@@ -18,7 +18,7 @@ from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import without_references
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.guarantee import Guarantee
-from fedsim.runs.meanings import metric_title, readable_name
+from fedsim.runs.meanings import labelled_title, readable_name
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
@@ -46,7 +46,7 @@ class Outcome(NamedTuple):
     @property
     def headings(self) -> tuple[str, str]:
         """The upper and the lower heading of its column."""
-        return (self.case.scenario, self.case.value) if self.case.setting else ("", self.case.scenario)
+        return (self.case.scenario, self.case.value_name) if self.case.setting else ("", self.case.scenario)
 
     @property
     def goal(self) -> str:
@@ -70,23 +70,31 @@ class Outcome(NamedTuple):
         if OWN in self.rankings:
             return f"{self.short_name} on {OWN_ROWS}"
         runs = [run for runs in self.comparison.groups.values() for run in runs]
-        return metric_title(self.comparison.target.metric, runs, self.short_name)
+        return labelled_title(self.comparison.target.metric, runs, self.comparison.target.labels)
 
     @property
     def in_per_cent(self) -> bool:
         """Whether the metric is a share, which is shown in per cent."""
         return is_share(self.comparison.target, self.rankings)
 
+    @property
+    def metric_label(self) -> str:
+        """The user's text for the metric; empty without one."""
+        return self.comparison.target.labels.get(self.comparison.target.metric, "")
+
     def with_unit(self, name: str, per_cent: str = "(%)") -> str:
         """Return a name of the metric, followed by ``per_cent`` if the metric is a share."""
+        if "%" in self.metric_label and self.short_name in name:
+            means = self.rankings["late"].estimates.values() if "late" in self.rankings else ()
+            if self.in_per_cent or any(abs(each.value) > 1 for each in means):  # or else the table has fractions
+                return name.replace(self.short_name, self.metric_label, 1)
         if self.in_per_cent:
             return f"{name} {per_cent}"
         return name
 
     def capital(self, text: str) -> str:
         """Return a text with a capital letter, unless it begins with the metric's label, such as ``mIoU``."""
-        label = self.comparison.target.labels.get(self.comparison.target.metric)
-        return text if label and text.startswith(label) else _capital(text)
+        return text if self.metric_label and text.startswith(self.short_name) else _capital(text)
 
     def shows(self, label: str) -> bool:
         """Return whether a method has a metric to show. After a divergence, only a share stays readable."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_choice
+from fedsim.plots.curves import XAxis
 from fedsim.plots.names import shown_label
 from fedsim.plots.options import FigureOptions, StyleOptions
 from fedsim.plots.style import OwnAxes
@@ -23,7 +24,7 @@ from fedsim.report.caveats import data_findings
 from fedsim.report.claim_texts import brief_claims, claim_tables
 from fedsim.report.claims import ClaimResult
 from fedsim.report.comparison import Comparison
-from fedsim.report.figures import Panel, comparison_figure, looks_of, main_axis
+from fedsim.report.figures import Panel, comparison_figure, looks_of, main_axis, with_rounds
 from fedsim.report.formats import TEXT_COLUMNS, as_csv, as_markdown, ranking_csv
 from fedsim.report.latex import as_latex, as_paper_latex
 from fedsim.report.measures import OWN, WORDS, deciding_measure, rankings
@@ -215,12 +216,12 @@ class Report(BaseReport):
         """Return the metric against each of ``x``, with lines at the targets; see :func:`fedsim.plots.overview`.
 
         With ``ratios`` in ``x``, a last panel ranks the groups by their ratio to the baseline, if there are several.
-        Defaults are those of the study, or else time and bytes.
+        Defaults are those of the study, or else time and bytes, and rounds if they are the budget of all runs.
         """
         x, options = self._panels_and_options(x, ax, options)
         if x is None:
-            first: Panel = main_axis(self._outcomes, options) if self.is_study else "time"
-            x = list[Panel](["time" if first == "bytes" else first, "bytes"])
+            first: XAxis = main_axis(self._outcomes, options) if self.is_study else "time"
+            x = with_rounds(["time" if first == "bytes" else first, "bytes"], self._outcomes, ax)
         return self._titled(comparison_figure(self._outcome, x, options, ax), ax)
 
     def text(self, format: str = "rich") -> str:

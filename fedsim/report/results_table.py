@@ -16,7 +16,7 @@ import numpy as np
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, output
-from fedsim.plots.names import shown_label
+from fedsim.plots.names import method_label, with_graph_name
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.formats import FORMATS, _inert, _inert_value, _markdown_line, _markdown_text, _raw, markdown_rows
 from fedsim.report.latex import Cell, PaperTable, as_paper_latex
@@ -28,7 +28,7 @@ from fedsim.report.pivot import Heading, pivot
 from fedsim.report.summaries import final_and_best
 from fedsim.report.tables import NONE, _decimals, rounded
 from fedsim.report.terminal import print_verdict
-from fedsim.runs.grouping.cases import study_name
+from fedsim.runs.grouping.cases import study_name, value_name
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample, Value
@@ -171,6 +171,7 @@ def _with_headings(
     table: PaperTable, columns: Sequence[_Column], texts: Mapping[str, str]
 ) -> tuple[PaperTable, PaperTable]:
     """Return a table with headings in one level and in two, given the user's ``texts`` for settings."""
+    columns = list(map(_with_value_name, columns))
     above, values, (key, *_) = zip(*(each.heading for each in columns), strict=True)
     name = texts.get(key, key)
     titles = [each.title if each.heading.upper else each.heading.lower for each in columns]
@@ -183,6 +184,14 @@ def _with_headings(
         columns=["Method", *(each.replace(f"{key}=", f"{name}=") for each in titles)], setting=setting
     )
     return flat, table._replace(columns=["Method", *values], setting=name, above=dict(enumerate(above, 1)))
+
+
+def _with_value_name(column: _Column) -> _Column:
+    _, value, setting = column.heading
+    name = value_name(setting, value, column.outcome.case.labels)
+    if name == value:
+        return column
+    return column._replace(title=column.title.removesuffix(value) + name, heading=column.heading._replace(lower=name))
 
 
 def _value_to_show(outcomes: Sequence[Outcome], value: str | None) -> str:
@@ -215,6 +224,7 @@ def _columns(
     setting = first.case.setting
     for each in outcomes:
         upper, lower = each.headings
+        lower = each.case.value or lower  # CSV and the argument headings have the value, not its label
         if not has_one_metric:
             lower += f" ({each.metric_name})"
         rows = {label: label for label in _groups(each, value)}
@@ -277,7 +287,7 @@ def _cost_entries(column: _Column, cost: str) -> Iterator[_Entry]:
         elif seeds > 1:
             std = float(np.std([each.value for each in samples[label]], ddof=1)) / unit
             cell = cell._replace(text=f"{cell.text} ± {std:{form}}")
-        method = shown_label(row, column.outcome.comparison.groups[label])
+        method = method_label(row, column.outcome.comparison.groups[label])
         yield _Entry(method, column.title, mean, std, seeds, cell, reached)
 
 
@@ -292,7 +302,7 @@ def _metric_entries(column: _Column, value: str) -> Iterator[_Entry]:
         mean, seeds = means.get(label, math.nan), len(numbers[label])
         std = float(np.std(numbers[label], ddof=1)) if seeds > 1 else math.nan
         cell = Cell(_cell_text(outcome, label, mean, std, seeds), "best" if label in best else "")
-        yield _Entry(shown_label(row, comparison.groups[label]), title, mean, std, seeds, cell)
+        yield _Entry(method_label(row, comparison.groups[label]), title, mean, std, seeds, cell)
 
 
 def _numbers(outcome: Outcome, ranking: Ranking | None, labels: Sequence[str], value: str) -> dict[str, list[float]]:
@@ -339,7 +349,7 @@ def _rows(entries: Sequence[_Entry], columns: Sequence[_Column], value: str, mos
         outcomes = [each.outcome for each in columns]
         rows = _goal_rows(outcomes, value, [each if value in each.rankings else None for each in outcomes])
     for method in dict.fromkeys(each.method for each in entries):
-        rows.append([Cell(method), *(cells.get((method, each.title), Cell(NONE)) for each in columns)])
+        rows.append([Cell(with_graph_name(method)), *(cells.get((method, each.title), Cell(NONE)) for each in columns)])
     return rows
 
 

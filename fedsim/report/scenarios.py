@@ -30,9 +30,11 @@ from fedsim.report.figures import (
     VARY_FILE,
     Panel,
     curve_panels,
+    has_equal_costs,
     has_ratios,
     looks_of,
     main_axis,
+    with_rounds,
     write_figures,
 )
 from fedsim.report.formats import _inert, _inert_value, as_csv, as_markdown
@@ -245,6 +247,8 @@ class ScenarioReport(BaseReport):
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
         groups = {label_in(name, case.shown_label): runs for case in self.cases for name, runs in case.groups.items()}
         tables, figures = [*self._summaries, *self._ablation_tables], {"curves": curves, **others}
+        if has_equal_costs(self._outcomes):
+            figures.pop("cost", None)
         parts = tables, figures, self.warnings, self._details, self.notes
         return cases_page(groups, self._head, self._whole_verdict, *parts)
 
@@ -258,7 +262,8 @@ class ScenarioReport(BaseReport):
 def study_figure(report: Report | ScenarioReport, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of a study's figure. By default, that of a single comparison has the curves and the ratios."""
     if isinstance(report, Report) and has_ratios(report._outcome):
-        return {"x": [main_axis([report._outcome], cast("CurveOptions", options)), RATIOS], **options}
+        first = main_axis(report._outcomes, cast("CurveOptions", options))
+        return {"x": [*with_rounds([first], report._outcomes, options.get("ax")), RATIOS], **options}
     return dict(options)
 
 

@@ -13,7 +13,7 @@ from fedsim.report.overview import LAST_FIFTH, estimate_text, estimate_texts, go
 from fedsim.report.tables import rounded
 from fedsim.runs.grouping.paired import MOST_SEEDS, Pair
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.runs.meanings import metric_title, readable_name
+from fedsim.runs.meanings import labelled_title
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
@@ -81,7 +81,7 @@ class _Sentences:
         target = comparison.target
         self.goal = goal_text(target, percent)
         runs = [run for label in ranking.order for run in comparison.groups[label]]
-        title = f"mean {metric_title(target.metric, runs, readable_name(target.metric, target.labels))} {LAST_FIFTH}"
+        title = f"mean {labelled_title(target.metric, runs, target.labels)} {LAST_FIFTH}"
         self.criterion = ranking.name.replace("target", self.goal) if measure in COSTS else title
 
     def first(self, names: Namer) -> str:

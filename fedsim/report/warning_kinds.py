@@ -12,12 +12,14 @@ from fedsim.runs.loading import print_warning
 __all__: list[str] = []
 
 AT_EDGE, RARE_EVALUATIONS = "is at the edge of the grid", "evaluations are rare"
+UNEQUAL_WORK = "groups differ in local work"
 
 _SUMMARIES = {
     AT_EDGE: f"a best value {AT_EDGE}; add values, or raise tuning.extend",
     RARE_EVALUATIONS: f"{RARE_EVALUATIONS}, so targets may be reached earlier than shown; set a small eval_seconds",
+    UNEQUAL_WORK: f"{UNEQUAL_WORK}; for a fair comparison, set time_limit",
 }
-"""The kinds whose wording differs between cases, by the words that they share."""
+"""Short forms of the frequent kinds, by the words that all their warnings have."""
 
 
 def print_by_kind(lines: Iterable[str], labels: Iterable[str], file: Path | None) -> None:

@@ -33,6 +33,9 @@ _AFFIXES = {
     "average_": "average {}", "_std": "standard deviation of {}", "_worst": "worst-tenth {}",
 }  # fmt: skip
 
+_PERCENT = re.compile(r"(?<=\S)\s*([(\[](in )?%[)\]]|(,? in|,| /)? ?%$)")
+"""The unit in a label such as ``Accuracy (%)``."""
+
 
 class _Run(Protocol):
     @property
@@ -98,10 +101,15 @@ def examples_of(metric: str, runs: Iterable[_Run]) -> str | None:
 
 
 def readable_name(column: str, labels: Mapping[str, str]) -> str:
-    """Return a column in words, such as ``peers' validation AUC``, given the user's ``labels`` of metrics."""
-    parts = _COLUMN.fullmatch(column)
+    """Return a column in words, such as ``peers' validation AUC``, given the user's ``labels`` of metrics.
+
+    A label loses the unit ``%``, because the name may stand beside fractions.
+    """
+    parts, labels = _COLUMN.fullmatch(column), {key: _PERCENT.sub("", text) for key, text in labels.items()}
     if column in labels or parts is None:
         return labels.get(column, column)
+    if parts["val"] or parts["train"] or parts["of"] == "train_":
+        labels = {key: text for key, text in labels.items() if not re.search(r"(?i)\b(test|held.out)", text)}
     if parts["val"] and (twin := column.replace("val_", "", 1)) in labels:
         return f"validation {labels[twin]}"
     name = {**_NAMES, **labels}.get(parts["name"], parts["name"].replace("_", " "))
@@ -114,6 +122,13 @@ def label_or_key(column: str, labels: Mapping[str, str]) -> str:
     """Return :func:`readable_name` if a label changes it, or else the key, by which programs find a table's column."""
     name = readable_name(column, labels)
     return name if column in labels or name != readable_name(column, {}) else column
+
+
+def labelled_title(metric: str, runs: Iterable[_Run], labels: Mapping[str, str]) -> str:
+    """Return :func:`metric_title` in words. The user's label is only extended if the examples are unusual ones."""
+    title = metric_title(metric, runs, name := readable_name(metric, labels))
+    is_labelled = metric in labels or name != readable_name(metric, {})
+    return name if is_labelled and title in (f"{name} on {TEST_SET}", f"{name} on {VALIDATION_SET}") else title
 
 
 def metric_title(metric: str, runs: Iterable[_Run], name: str | None = None) -> str:

@@ -12,7 +12,7 @@ from fedsim.configuration.inheritance import merged
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.choice import values_text
-from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.cases import Case, check_value_names
 from fedsim.studies.sections import LIMITS, _budget
 from fedsim.studies.study import Method, Scenario, Study
 
@@ -63,6 +63,7 @@ def _study_of_case(study: Study, case: Case, scenario: Scenario, point: Mapping[
 
 
 def _check_labels(cases: Sequence[tuple[Case, Study]], chosen: Iterable[str]) -> None:
+    check_value_names(case for case, _ in cases)
     labels = [case.label for case, _ in cases]
     for label in chosen:
         if label not in labels:

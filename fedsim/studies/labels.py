@@ -1,4 +1,4 @@
-"""Gives the final runs of a study its labels of settings and metrics."""
+"""Gives the final runs of a study its labels of settings, their values, and metrics."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from fedsim.core.checks import suggest
 from fedsim.runs.grouping.group_list import Groups, LabelledRun
 from fedsim.runs.loading import Warn
+from fedsim.studies.cases import cases_of
 from fedsim.studies.study import Study
 
 __all__: list[str] = []
@@ -18,6 +19,7 @@ def with_labels(groups: Groups, study: Study, warn: Warn) -> Groups:
     if not labels:
         return groups
     varied, firsts = [key.lstrip("+") for key in study.vary], [runs[0] for runs in groups.values()]
+    varied += [case.value for case, _ in cases_of(study) if case.setting]
     for key in labels:
         if key in varied or key in study.inherited_labels:
             continue

@@ -264,7 +264,8 @@ def _figure(value: Any) -> dict[str, Any]:
     check_options({key: each for key, each in figure.items() if key not in ("x", "labels")})
     if "labels" in figure:
         labels = _mapping("figure.labels", figure["labels"])
-        figure["labels"] = {key: check_setting_label(key, text) for key, text in labels.items()}
+        words = {"True": "true", "False": "false", "None": "null"}  # as the values of vary are written
+        figure["labels"] = {words.get(key, key): check_setting_label(key, text) for key, text in labels.items()}
     if "x" in figure:
         axes = figure["x"] if isinstance(figure["x"], list) and figure["x"] else [figure["x"]]
         figure["x"] = [check_choice("figure.x", each, (*get_args(XAxis), RATIOS)) for each in axes]

@@ -44,9 +44,9 @@ class RunLines:
         cells = [
             set_cell_size(shorten(one_line(run.path.name), room), room),
             (_metric_text(run, metric) if metric else "").ljust(METRIC_WIDTH),
-            f"round {summary['round']:<5}",
-            format_seconds(summary["time"]).rjust(8),
-            _megabytes(summary["down_bytes"] + summary["up_bytes"]).rjust(10),
+            f"round {summary['round']:<4}",
+            f"{format_seconds(summary['time']):>8} virtual",
+            _megabytes(summary["down_bytes"] + summary["up_bytes"]).rjust(9),
         ]
         remarks = list(_remarks(run, str(metric)))
         while len(cells) > 2 and len("  ".join(cells + remarks)) > self.width:

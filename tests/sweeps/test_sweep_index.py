@@ -257,4 +257,4 @@ def test_a_sweep_on_a_terminal_shows_all_of_it_and_lines_of_members_whole(folder
     assert "round " in shown  # where a member is
     assert "left" in shown
     for seed in (0, 1, 2):
-        assert f"sweep/seed{seed}: finished " in shown
+        assert re.search(rf"seed{seed}  \w+ \S+ +round 1500 ", shown)

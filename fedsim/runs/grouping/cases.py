@@ -24,6 +24,12 @@ CLAIM_COSTS = {cost.ranked.key if cost.ranked else name: cost.column for name, c
 
 CLAIM_MEASURES = (*CLAIM_COSTS, "late", "final")
 
+_GRAPH_NAMES = {
+    "barabasi_albert": "Barabási-Albert", "erdos_renyi": "Erdős-Rényi", "watts_strogatz": "Watts-Strogatz",
+    "full": "fully connected", "random_regular": "random regular", "rising_pull": "rising pull",
+}  # fmt: skip
+"""The choices of ``topology`` that are not their own names."""
+
 
 @dataclass(frozen=True)
 class Claim:
@@ -62,7 +68,7 @@ class Case:
         setting_label: the user's text for the varied setting; empty for its key.
         limitations: the texts of those of the study that hold in this case.
         trials: how many combinations each method has tried, such as ``FedAvg 4 (1 added)``; empty without tuning.
-        labels: the user's texts for metrics and settings, by key.
+        labels: the user's texts for metrics, settings and the varied values, by key or value.
     """
 
     scenario: str = ""
@@ -97,9 +103,28 @@ class Case:
         return self.setting_label or self.setting
 
     @property
+    def value_name(self) -> str:
+        """Its value as tables and figures name it."""
+        return value_name(self.setting, self.value, self.labels)
+
+    @property
     def shown_label(self) -> str:
-        """The label with the user's text for the setting."""
-        return Case(self.scenario, self.setting_name, self.value).label
+        """The label with the user's texts for the setting and its value."""
+        return Case(self.scenario, self.setting_name, self.value_name).label
+
+
+def value_name(setting: str, value: str, labels: Mapping[str, str]) -> str:
+    """Return the user's label for a value of a setting, or the name of a graph, or else the value."""
+    names = _GRAPH_NAMES if setting == "topology" else {}
+    return {**names, **labels}.get(value, value)
+
+
+def check_value_names(cases: Iterable[Case]) -> None:
+    """Raise a ConfigError if two values of the varied setting have one label, which would merge their columns."""
+    values: dict[str, str] = {}
+    for case in cases:
+        if (other := values.setdefault(case.value_name, case.value)) != case.value:
+            raise ConfigError(f"label {case.value}={case.value_name}: also names the value {other}; give each its own")
 
 
 def label_in(method: str, case: str) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedsim.runs.grouping.cases import Case, Claim, check_setting_label, label_in
+from fedsim.runs.grouping.cases import Case, Claim, check_setting_label, check_value_names, label_in
 from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, relabelled
 from fedsim.runs.grouping.stored_study import only_study
@@ -65,6 +65,11 @@ def relabelled_cases(
         if text is not None:
             cases = [replace(each, setting_label=check_setting_label(key, text)) for each in cases]
     methods = {name: runs for case in cases for name, runs in case.groups.items()}
+    for value in dict.fromkeys(case.value for case in cases if case.setting and case.value not in methods):
+        text, labels = _split_labels(labels or {}, value)
+        if text is not None:
+            cases = [replace(each, labels={**each.labels, value: check_setting_label(value, text)}) for each in cases]
+    check_value_names(cases)
     names = dict(zip(methods, relabelled(methods, labels), strict=True)) if methods else {}
     renamed = [
         replace(
@@ -79,7 +84,7 @@ def relabelled_cases(
 
 
 def _split_labels(labels: Labels, key: str) -> tuple[str | None, Labels]:
-    """Return the user's label for the setting ``key``, if there is one, and the labels of the methods."""
+    """Return the user's label for a setting or a value, if there is one, and the labels of the methods."""
     if isinstance(labels, Mapping):
         return labels.get(key), {name: each for name, each in labels.items() if name != key}
     words = [labels] if isinstance(labels, str) else labels
