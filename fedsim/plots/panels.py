@@ -69,7 +69,7 @@ def panel_grid(
     columns = per_row if 1 < per_row <= most else math.ceil(len(titles) / math.ceil(len(titles) / most))
     rows = math.ceil(len(titles) / columns)
     titles = [
-        "\n".join(wrapped(line, 0.8 * (width / columns - margin)) for line in each.split("\n")) for each in titles
+        "\n".join(wrapped(line, 0.9 * (width / columns - margin)) for line in each.split("\n")) for each in titles
     ]
     lines = max(len(each.splitlines()) for each in titles)
     figure = new_figure(width, rows * (height + 0.14 * lines))
@@ -138,8 +138,8 @@ def case_curves(
     """
     places = [(case, axis) for axis in x for case in cases]
     values = len({case.value for case in cases})
-    if len(x) > 1 and len(cases) <= 4:  # a row for each axis
-        values = len(cases)
+    if len(x) > 1:  # each axis gets whole rows, and as few as possible
+        values = next(count for count in (4, 3, 2, 1) if len(cases) % count == 0)
     figure, panels = panel_grid([case_title(case, looks) for case, _ in places], width, 1.65, 1.85, values, ax=ax)
     methods, name, target = looks.select(all_methods(cases)), "", list[Artist]()
     by_metric: dict[Hashable, list[Axes]] = {}
