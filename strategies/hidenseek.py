@@ -170,7 +170,7 @@ class HideNseek(Synchronous):
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
         rule = SignSteps.wrapping(local, density=self.density)
         rule.require_zero("prox", because="clients train signs, which cannot stay near the server's")
-        if rule.optimizer.reads_layers:
+        if rule.optimizer.reads_layers or rule.optimizer.needs_model_parameters:
             raise ConfigError(f"local.optimizer={type(rule.optimizer).__name__}: cannot train signs; use another one")
         super().__init__(rule, round)
 

@@ -117,8 +117,9 @@ class LowRankSteps(LocalSGD):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.require_zero("prox", because="clients train low-rank adapters, not the parameters that it would hold back")
-        if self.optimizer.reads_layers:
-            raise ConfigError(f"local.optimizer={type(self.optimizer).__name__}: cannot train low-rank adapters")
+        if self.optimizer.reads_layers or self.optimizer.needs_model_parameters:
+            name = type(self.optimizer).__name__
+            raise ConfigError(f"local.optimizer={name}: cannot train low-rank adapters; take another, such as adamw")
         if self.keep_optimizer and self.merge in ("stacked", "svd"):
             raise ConfigError("local.keep_optimizer=true: must be false, clients begin new adapters in each task")
 

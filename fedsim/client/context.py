@@ -15,6 +15,7 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.optimizers import LayerInputs
+from fedsim.optimizers.from_torch import ModelCopies
 
 
 class TensorSpec(NamedTuple):
@@ -95,6 +96,7 @@ class Context(ABC):
     clients: NDArray[np.int64]
     samples: NDArray[np.int64]
     private: Tensor | None = None
+    _fedsim_copies: ModelCopies
 
     @cached_property
     def end(self) -> Tensor:

@@ -33,9 +33,11 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw
 from fedsim.core.shortcuts import ending_override
+from fedsim.core.torch_optimizers import reject_bare_optimizer
 from fedsim.core.vectors import Layout, clipping_factors
 from fedsim.optimizers import Optimizer, Schedule
 from fedsim.optimizers.base import Memory
+from fedsim.optimizers.from_torch import TorchOptimizer, TorchSteps
 from fedsim.optimizers.warmup import enable_warmup
 
 MAX_STEPS = 10**9
@@ -170,6 +172,7 @@ class LocalSGD(Overridable, Recorded):
         self._check_optimizer_and_schedule()
 
     def _check_optimizer_and_schedule(self) -> None:
+        reject_bare_optimizer(self.optimizer)
         for name, kind in (("optimizer", Optimizer), ("schedule", Schedule)):
             if not isinstance(getattr(self, name), kind):
                 raise ConfigError(f"local.{name}={getattr(self, name)!r}: must be an object of fedsim.optimizers")
@@ -181,6 +184,11 @@ class LocalSGD(Overridable, Recorded):
         elif self.momentum:
             name = type(self.optimizer).__name__
             raise ConfigError(f"local.momentum={self.momentum}: must be 0 with {name}, which has its own formula")
+        elif self.keep_optimizer and self.optimizer.needs_model_parameters:
+            raise ConfigError(
+                "local.keep_optimizer=true: clients cannot keep the state of a TorchOptimizer; leave it out, or take "
+                "another optimizer, such as adamw"
+            )
 
     # ---- before training -------------------------------------------------------------------------
 
@@ -405,6 +413,8 @@ class LocalSGD(Overridable, Recorded):
             if "v" in memory:
                 g = self.momentum * memory["v"] + g
             memory["v"] = g
+        if isinstance(self.optimizer, TorchOptimizer):
+            return _torch_step(self.optimizer, self.lr, ctx, x, g, memory)
         if not self.uses_sgd:
             new = self.optimizer.fused_step(g[: ctx.running], x, memory, ctx.lr)
             if new is not None:
@@ -607,7 +617,22 @@ class LocalSGD(Overridable, Recorded):
 
         If a user has written any of it, the trainer seeds the global random generators for each task.
         """
-        return [self.optimizer, *training_methods_of(self)]
+        code = [self.optimizer, *training_methods_of(self)]
+        if isinstance(self.optimizer, TorchOptimizer):
+            code.append(self.optimizer.make)
+        return code
+
+
+def _torch_step(
+    optimizer: TorchOptimizer, lr: float | list[float], ctx: Context, x: Tensor, g: Tensor, memory: dict[str, Any]
+) -> Tensor:
+    """Return the parameters after a step of torch's optimizer, which is made at the first step with a new memory."""
+    rate = float(ctx.lr)
+    if "torch" not in memory:
+        unscheduled = _per_client(lr, ctx.clients).item()
+        memory["torch"] = TorchSteps(optimizer, ctx._fedsim_copies, x, unscheduled or rate)
+    steps: TorchSteps = memory["torch"]
+    return steps.step(g, x, rate)
 
 
 def rate_of_client(rule: LocalSGD, client: int, round: int) -> float:

@@ -54,6 +54,7 @@ from fedsim.configuration.own_defaults import adapter_overrides, own_default_ove
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.core.repeats import keep_for_run, run_warnings
+from fedsim.core.torch_optimizers import TORCH_OPTIMIZER
 from fedsim.legacy.hashes import UNSET
 from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
@@ -310,7 +311,8 @@ def _set_value(config: DictConfig, override: Override) -> None:
         raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra), _keys(config)), key)
     is_old = key in OLD_KEYS and is_old_key(key, section.get("_target_"), config.hydra.runtime.choices.get("strategy"))
     is_missing = isinstance(section, DictConfig) and name not in section.keys()  # noqa: SIM118  `in` is false for "???"
-    if is_missing and not is_old and name not in (unlisted := _unlisted(section, parent)):
+    is_argument = is_missing and section.get("_target_") in TORCH_OPTIMIZER  # its constructor checks the name
+    if is_missing and not (is_old or is_argument) and name not in (unlisted := _unlisted(section, parent)):
         known = [str(each) for each in (*section, *unlisted) if each not in ("_target_", "hydra")]
         raise UnknownKeyError(unknown_key(text, known, choice_names(config.hydra), _keys(config)), key)
     if not isinstance(section, Container):

@@ -26,6 +26,7 @@ from typing import Any
 from fedsim.core.checks import parse_scalar, suggest
 from fedsim.core.errors import CodeError, ConfigError, FedsimError, ListForNumberError, UnknownKeyError, error_text
 from fedsim.core.introspection import is_fedsim, signature
+from fedsim.core.torch_optimizers import TORCH_OPTIMIZER, reject_bare_optimizer, torch_optimizers
 from fedsim.core.usual_names import usual_keys, with_remarks
 from fedsim.legacy.hashes import unset_of
 from fedsim.legacy.migrations import UNHASHED_SETTINGS
@@ -51,7 +52,7 @@ def build(section: Any, key: str, base: type = object, **objects: Any) -> Any:
     settings = check_settings(section, key, objects)
     dotted = str(settings.pop("_target_"))
     accepted = parameters(dotted, f"{key}._target_")
-    arguments = {name: _build_sections(f"{key}.{name}", value) for name, value in settings.items()}
+    arguments = _arguments_of(dotted, settings, key)
     arguments |= {name: each for name, each in objects.items() if name in accepted}
     for name, each in accepted.items():
         if isinstance(each.default, tuple) and isinstance(arguments.get(name), list):  # yaml has no tuples
@@ -81,6 +82,16 @@ def build(section: Any, key: str, base: type = object, **objects: Any) -> Any:
     return result
 
 
+def _arguments_of(dotted: str, settings: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Return the settings of a section with the objects, classes and functions that they name."""
+    make = settings.get("make")
+    if isinstance(make, Mapping) and make.keys() == {"_target_"}:  # here it stands for a class, and not for an object
+        make = make["_target_"]
+    if dotted in TORCH_OPTIMIZER and isinstance(make, str):
+        settings = {**settings, "make": torch_optimizers().get(make) or locate(make, f"{key}.make")}
+    return {name: _build_sections(f"{key}.{name}", value) for name, value in settings.items()}
+
+
 def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> dict[str, Any]:
     """Return a section with its settings converted to the types of the parameters: ``"08"`` becomes 8 for an int.
 
@@ -96,7 +107,9 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         raise ConfigError(f"{key}={section}: must have a _target_; `fedsim list {key}` shows the choices")
     dotted, target_key = str(section["_target_"]), f"{key}._target_"
     accepted, target = parameters(dotted, target_key), locate(dotted, target_key)
-    accepts_all = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
+    if key == "optimizer":
+        reject_bare_optimizer(target)
+    accepts_all = dotted in TORCH_OPTIMIZER or any(each.kind is each.VAR_KEYWORD for each in accepted.values())
     hints = _hints_of(target)
     # Commands and files of earlier releases put other classes into choices that have gained these settings since.
     later = [each for each in UNHASHED_SETTINGS.get(key, {}).items() if each[0] not in accepted]

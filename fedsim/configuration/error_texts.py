@@ -17,6 +17,7 @@ from fedsim.configuration.choices import (
     summary,
 )
 from fedsim.core.checks import MAXIMUM_LISTED, similar_name, suggest
+from fedsim.core.torch_optimizers import torch_optimizers
 from fedsim.core.usual_names import USUAL_CHOICES, usual_keys, with_remarks, words_of
 
 _TYPO = 0.75
@@ -61,6 +62,8 @@ def _choice_hint(group: str, name: str, options: Sequence[str]) -> str:
             return _question(meant) if meant else f"fedsim does not have this method; {lists}"
     if {_letters(name), f"fed{_letters(name)}"} & set(map(_letters, options)):
         return suggest(name, options)
+    if group == "optimizer":
+        return _optimizer_hint(name, options)
     if meant := choices_named(name) or _choices_described(name, [group]):
         return _question(meant)
     if len(options) <= MAXIMUM_LISTED or similar_name(name, options, _TYPO):
@@ -69,6 +72,15 @@ def _choice_hint(group: str, name: str, options: Sequence[str]) -> str:
     if group == "strategy" and (meant := _choices_described(name, ["local", "aggregator", "selection", "privacy"])):
         return _question(meant)
     return lists
+
+
+def _optimizer_hint(name: str, options: Sequence[str]) -> str:
+    for dotted, kind in torch_optimizers().items():
+        if _letters(kind.__name__) == _letters(name):
+            return _question([f"optimizer=torch optimizer.make={dotted}"])
+    if meant := choices_named(name) or _choices_described(name, ["optimizer"]):
+        return _question(meant)
+    return f"{suggest(name, options)} (any other is optimizer=torch optimizer.make=module.Class)"
 
 
 def choices_named(name: str) -> list[str]:
@@ -100,6 +112,11 @@ def own_choice_hint(group: str, target: str) -> str:
     """Return the end of an error message that says how to choose a class or function of the user."""
     if group == "data":
         return "; for your own files choose table, npz, image_folder or leaf, and give data.path"
+    if group == "optimizer":
+        return (
+            f"; for a torch.optim.Optimizer write optimizer=torch optimizer.make={target}, and for a subclass of "
+            f"fedsim's write conf/optimizer/NAME.yaml with the line _target_: {target}"
+        )
     return f"; for your own write conf/{group}/NAME.yaml with the line _target_: {target}, and give {group}=NAME"
 
 

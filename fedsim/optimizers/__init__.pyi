@@ -4,6 +4,7 @@ from .adaptive import LocalAdagrad as LocalAdagrad
 from .base import LayerInputs as LayerInputs
 from .base import Nesterov as Nesterov
 from .base import Optimizer as Optimizer
+from .from_torch import TorchOptimizer as TorchOptimizer
 from .schedules import CosineDecay as CosineDecay
 from .schedules import ExponentialDecay as ExponentialDecay
 from .schedules import LinearDecay as LinearDecay

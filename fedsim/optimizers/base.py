@@ -41,6 +41,8 @@ class Optimizer(Recorded):
     """True if clients are trained one by one, because the memory of several would be too large."""
     reads_layers: ClassVar[bool] = False
     """True if :meth:`direction` takes a fourth argument, the :class:`LayerInputs` of all layers."""
+    needs_model_parameters: ClassVar[bool] = False
+    """True if it can train only the parameters of the whole model, and a client cannot keep its memory."""
 
     def start(self, x: Tensor) -> Memory:
         """Return the memory before the first step, given the parameters ``x [n, d]``."""

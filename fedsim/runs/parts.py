@@ -18,6 +18,7 @@ from types import FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 
 from fedsim.core.introspection import attributes_of, is_fedsim, is_users
+from fedsim.core.torch_optimizers import TORCH_OPTIMIZER, torch_optimizers
 
 EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
 """Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
@@ -161,3 +162,6 @@ def named_code(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             setting = IMPORTED_SETTINGS.get(target)
             if setting and "." in str(section.get(setting)):
                 yield f"{key}.{setting}", str(section[setting])
+            make = section.get("make")
+            if target in TORCH_OPTIMIZER and isinstance(make, str) and make not in torch_optimizers():
+                yield f"{key}.make", make

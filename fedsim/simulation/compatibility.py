@@ -156,6 +156,10 @@ RULES: dict[str, tuple[Conflict, ...]] = {
             "local.keep_optimizer=true: must be false, this optimizer's memory cannot follow the units of {strategy}",
         ),
         Conflict(
+            lambda run: run.is_narrow and run.local.optimizer.needs_model_parameters,
+            "optimizer=torch: cannot train the submodels of {strategy}; take another optimizer, such as adamw",
+        ),
+        Conflict(
             lambda run: trains_part(run.local) and run.compression.active and run.compression.direction != "up",
             "compression.direction={direction}: must be up, the clients of {strategy} download parts of the model",
         ),

@@ -11,7 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.vectors import Layout
 from fedsim.federation import Federation, Reply
 from fedsim.optimizers.base import Memory
@@ -80,7 +80,12 @@ class Reference(Strategy, ABC):
         rule, sharing = self.jobs["train"], problem.sharing
         self.has_private_items = sharing is not None and len(sharing.private_positions) > 0
         has_private_parameters = sharing is not None and bool(sharing.is_private.any())
-        if not rule.uses_sgd and not has_private_parameters:  # a client's state has no place for their moments
+        if rule.optimizer.needs_model_parameters:
+            warn_once(
+                f"optimizer=torch: {type(self).__name__} makes a new optimizer in each round, unlike a plain loop; for "
+                "fewer restarts, take more local.epochs and fewer rounds"
+            )
+        elif not rule.uses_sgd and not has_private_parameters:  # a client's state has no place for their moments
             for each in self.jobs.values():
                 each.keep_optimizer = True
         if not self.pools_examples:

@@ -74,7 +74,7 @@ def with_classes(settings: Any) -> Iterator[Any]:
             return value
         target, name = dotted(value, key), value.__name__
         if key not in GROUPS:
-            return target if key.endswith("_target_") else {"_target_": target}
+            return target if key.endswith(("_target_", "optimizer.make")) else {"_target_": target}
         is_free = (key, name) in LATER_CHOICES and is_ours(key, name, Path.cwd())
         if (name in choices(key, Path.cwd()) and not is_free) or targets.setdefault((key, name), target) != target:
             raise ConfigError(f"{key}={name}: there is another {key} of this name; rename yours")

@@ -31,7 +31,9 @@ from fedsim.core.errors import error_text, warn_once
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.thread_generator import BACKWARD_DRAWS, can_have_own_generator, own_generator, without_checkpoints
+from fedsim.core.torch_optimizers import torch_optimizers
 from fedsim.core.vectors import Layout, same_values
+from fedsim.optimizers import TorchOptimizer
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.copy_checks import fault_of_copies, trial_of
@@ -83,6 +85,8 @@ def _is_plain(value: object, depth: int = 0) -> bool:
         return False
     if isinstance(value, PrivateSteps):  # what it caches, or a layout does, depends on no task
         return _is_plain(value.privacy)
+    if isinstance(value, TorchOptimizer):
+        return value.make in torch_optimizers().values() and _is_plain(list(value._arguments().values()))
     return isinstance(value, Layout) or all(_is_plain(each, depth + 1) for each in vars(value).values())
 
 

@@ -49,6 +49,7 @@ from fedsim.core.vectors import all_finite
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.features import features_of
+from fedsim.problems.optimized_copies import OptimizedCopies
 from fedsim.problems.sharing import PRIVATE
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.thread_use import thread_use_of
@@ -354,7 +355,7 @@ class GroupTrainer(Trainer):
         """Return the context for tasks whose inputs have all parameters of the model."""
         context = self._context_for_engine(tasks, batches)
         context.losses_of, context.bound_of = self._losses_of, self.problem.convex_bound
-        context.features_of = self._features_of
+        context.features_of, context._fedsim_copies = self._features_of, OptimizedCopies(self.problem)
         return context
 
     def _losses_of(self, x: Tensor, client: int, batch: Tensor | None) -> Tensor:

@@ -152,7 +152,16 @@ def copy_with(module: nn.Module, tensors: dict[int, Any], stands_in: bool = Fals
                 own = getattr(its_copy, name)
                 setattr(its_copy, name, tensors.get(id(each), own.detach().requires_grad_(each.requires_grad)))
     add_hooks(other, hooks)
+    for parameter, copied in zip(module.parameters(), other.parameters(), strict=True):
+        copy_marks(parameter, copied)
     return other
+
+
+def copy_marks(parameter: Tensor, other: Tensor) -> None:
+    """Copy the plain attributes of a parameter, such as ``_no_weight_decay``, by which optimizers form their groups."""
+    for name, value in vars(parameter).items():
+        if isinstance(value, (int, float, str, tuple, dict)):
+            vars(other).setdefault(name, value)
 
 
 def without_hub_kernels(module: nn.Module) -> nn.Module:

@@ -1,0 +1,173 @@
+"""Local steps by any first-order optimizer of PyTorch."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from typing_extensions import override
+
+from fedsim.core.arguments import own_attributes
+from fedsim.core.checks import suggest
+from fedsim.core.descriptions import dotted_name
+from fedsim.core.errors import ConfigError, UnknownKeyError, error_text, warn_once
+from fedsim.core.randomness import seeded
+from fedsim.core.vectors import aligned_stack
+from fedsim.optimizers.base import Memory, Optimizer
+
+
+class ModelCopies(Protocol):
+    """Makes the objects that an optimizer of torch is given. No forward pass uses them."""
+
+    def parameters_at(self, x: Tensor) -> list[nn.Parameter]:
+        """Return new trained parameters with the values ``x [d]``."""
+
+    def module_with(self, parameters: Sequence[nn.Parameter]) -> nn.Module:
+        """Return a copy of the model that has these parameters."""
+
+
+class TorchOptimizer(Optimizer):
+    """Makes the local steps with a ``torch.optim.Optimizer``, as in ``TorchOptimizer(torch.optim.RMSprop, alpha=0.9)``.
+
+    Each task gets a new optimizer, at its weights and with ``local.lr``. Schedules scale the rates of all parameter
+    groups. A parameter that the loss does not use has a zero gradient, not None.
+
+    Args:
+        make: an optimizer class, or a function ``make(model, lr)`` that returns an optimizer or a list of them. Further
+            keys, such as optimizer.alpha, are its arguments.
+        arguments: further arguments of ``make``. They become attributes, like the settings of other optimizers.
+    """
+
+    trains_alone = needs_model_parameters = True
+
+    def __init__(self, make: Callable[..., Any], **arguments: Any) -> None:
+        if not callable(make):
+            shown = f"an object of {type(make).__name__}" if isinstance(make, torch.optim.Optimizer) else repr(make)
+            raise ConfigError(
+                f"optimizer.make={shown}: must be a class such as torch.optim.RMSprop, or a function make(model, lr)"
+            )
+        if isinstance(make, partial) and not make.args:
+            make, arguments = make.func, make.keywords | arguments
+        self.make = make
+        for name, value in arguments.items():
+            _check_argument(make, name, value)
+            setattr(self, name, value)
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and own_attributes(other) == own_attributes(self)
+
+    def __repr__(self) -> str:
+        arguments = [f"{name}={value!r}" for name, value in self._arguments().items()]
+        return f"{type(self).__name__}({', '.join([dotted_name(self.make), *arguments])})"
+
+    @override
+    def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
+        raise ConfigError("local.optimizer=TorchOptimizer: has no direction(); call the rule's apply_gradient()")
+
+    def _arguments(self) -> dict[str, Any]:
+        return {name: value for name, value in own_attributes(self).items() if name != "make"}
+
+    def _made(self, copies: ModelCopies, parameters: Sequence[nn.Parameter], lr: float) -> list[Any]:
+        """Return new optimizers of the parameters."""
+        if inspect.isclass(self.make):
+            made = self.make(list(parameters), lr=lr, **self._arguments())
+        elif "lr" in inspect.signature(self.make).parameters:  # it need not be the second, as in timm
+            made = self.make(copies.module_with(parameters), lr=lr, **self._arguments())
+        else:
+            made = self.make(copies.module_with(parameters), lr, **self._arguments())
+        return list(made) if isinstance(made, (list, tuple)) else [made]
+
+
+def _check_argument(make: Callable[..., Any], name: str, value: Any) -> None:
+    key, accepted = f"optimizer.{name}", inspect.signature(make).parameters
+    if name == "lr":
+        raise ConfigError(f"{key}={value}: the learning rate is a setting of the local rule; set local.lr={value}")
+    if hasattr(TorchOptimizer, name):
+        raise ConfigError(f"{key}={value}: TorchOptimizer uses this name; pass it in a function make(model, lr)")
+    if name not in accepted and not any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
+        others = [each for each in list(accepted)[1:] if each != "lr"]
+        raise UnknownKeyError(f"{key}={value}: unknown key for {dotted_name(make)}, {suggest(name, others)}", key)
+
+
+class TorchSteps:
+    """The optimizers of one task, which begins at the weights ``x [1, d]`` and has ``lr`` as its ``local.lr``.
+
+    Raises:
+        ConfigError: if ``make`` returns anything but optimizers of the model's trained parameters.
+    """
+
+    def __init__(self, optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: float) -> None:
+        self._parameters = copies.parameters_at(x[0])
+        self._sizes = [each.numel() for each in self._parameters]
+        self._optimizers = optimizer._made(copies, self._parameters, lr)
+        self._check(_setting(optimizer))
+        self._lr = torch.tensor(lr, dtype=x.dtype).item()  # rounded like the rates of steps, so that their ratio is 1
+        self.rates = [group.get("lr") for group in self._groups()]
+        """The rate of each group before it is scaled; None for a group without one."""
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for each in self._optimizers for group in each.param_groups]
+
+    def _check(self, setting: str) -> None:
+        for each in self._optimizers or [None]:
+            if not hasattr(each, "param_groups"):  # wrappers need not derive from torch's class
+                raise ConfigError(f"{setting}: returns a {type(each).__name__}; return a torch.optim.Optimizer")
+        held = {id(each) for group in self._groups() for each in group["params"] if each.requires_grad}
+        if not held or not held <= set(map(id, self._parameters)):
+            raise ConfigError(
+                f"{setting}: must optimize trained parameters of the model that it gets; take them from its first "
+                "argument, and unfreeze layers before the run"
+            )
+
+    def step(self, gradient: Tensor, x: Tensor, lr: float) -> Tensor:
+        """Return the weights ``[1, d]`` after a step from ``x [1, d]`` with the rate ``lr``."""
+        # Views would not do: optimizers change gradients in place and assign `p.data`, and rules change x.
+        pieces = zip(self._parameters, x[0].split(self._sizes), gradient[0].split(self._sizes), strict=True)
+        for parameter, values, part in pieces:
+            parameter.detach().copy_(values.view_as(parameter))
+            if parameter.requires_grad:  # `make` may have frozen it
+                parameter.grad = part.view_as(parameter).to(parameter.dtype, copy=True)
+        self._scaled_step(lr / self._lr if self._lr else 1.0)
+        new = aligned_stack(1, x)
+        torch.cat([each.detach().reshape(-1) for each in self._parameters], out=new[0])
+        return new
+
+    def _scaled_step(self, factor: float) -> None:
+        groups = {number: group for number, group in enumerate(self._groups()) if self.rates[number] is not None}
+        for number, group in groups.items():
+            group["lr"] = self.rates[number] * factor
+        for each in self._optimizers:
+            each.step()
+        for number, group in groups.items():
+            if factor and group["lr"] != self.rates[number] * factor:  # as in hypergradient descent
+                self.rates[number] = group["lr"] / factor
+
+
+def try_steps(optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: float) -> None:
+    """Make a step along a random gradient, and warn if ``make`` ignores its rate. Arguments as for ``TorchSteps``.
+
+    Raises:
+        ConfigError: if the optimizer cannot be made, or fails in this step.
+    """
+    setting, remedy = _setting(optimizer), "check its arguments: a class gets the parameters, and a function the model"
+    try:
+        with seeded(0):
+            halved = TorchSteps(optimizer, copies, x, lr / 2).rates
+            steps = TorchSteps(optimizer, copies, x, lr)
+            if lr and steps.rates == halved:
+                warn_once(f"{setting}: no parameter group has a rate that depends on lr, so local.lr has no effect")
+            remedy = "take an optimizer whose step() needs no closure, and only dense gradients"
+            steps.step(0.01 * torch.randn_like(x), x, lr)
+    except (ConfigError, MemoryError):
+        raise
+    except Exception as error:  # user code may raise anything
+        reason = " ".join(error_text(error).split())
+        raise ConfigError(f"{setting}: raised {type(error).__name__} ({reason}); {remedy}") from error
+
+
+def _setting(optimizer: TorchOptimizer) -> str:
+    return f"optimizer.make={dotted_name(optimizer.make)}"
