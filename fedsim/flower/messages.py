@@ -405,6 +405,9 @@ It is no key of :class:`DataEncoding`, because older nodes reject unknown keys t
 USES_WINOGRAD = "winograd"
 """The name of an empty record in the messages of a run that uses Winograd's algorithm. Nodes before 0.10 ignore it."""
 
+FLUSHES_SUBNORMALS = "flushes_subnormals"
+"""The same for a run whose recurrent model flushes subnormal numbers. Nodes before 0.11 ignore it."""
+
 CODE = "code"
 """The name of a record in a description, with the hash of each of the user's source files by its name."""
 

@@ -29,6 +29,8 @@ class Arithmetic(NamedTuple):
     """Whether the run began without manual layers for BatchNorm and GroupNorm."""
     winograd: bool = False
     """Whether the run offers its 3x3 convolutions to the kernel."""
+    flushes_subnormals: bool = False
+    """Whether the gradients of recurrent modules treat subnormal numbers as zero."""
 
 
 def take_needs(problem: Supervised, needs: RunNeeds, arithmetic: Arithmetic) -> None:

@@ -43,6 +43,7 @@ from fedsim.runs.preparation.norms import norm_traits
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
 from fedsim.runs.preparation.prepare import Setup, check_spacing, prepare
 from fedsim.runs.preparation.privacy import announce_privacy
+from fedsim.runs.preparation.subnormals import subnormal_traits
 from fedsim.runs.preparation.unused import DEFAULT_COHORT, check_unused
 from fedsim.runs.provenance.code.stale_modules import warn_of_stale_run
 from fedsim.runs.provenance.identity import config_of, identify, initial_identity
@@ -485,6 +486,7 @@ def identity_of(
     identity = identify(config, choices, objects_of(sim), sim.pool.identity(), sim.problem) | traits_of(sim, config)
     warn_of_stale_run(objects_of(sim))
     identity |= device_traits(sim) | norm_traits(sim.problem) | convolution_traits(sim.problem)
+    identity |= subnormal_traits(sim.problem)
     return identity if initial is None else identity | initial_identity(sim.problem, sim.current)
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial, reduce
 from typing import Any
 
@@ -19,6 +20,19 @@ _FLAGS = (
 def flushes_denormals() -> bool:
     """Return whether ``torch.set_flush_denormal`` is on, which is a state of each thread."""
     return sys.float_info.min / 2 == 0
+
+
+@contextmanager
+def flushing_denormals() -> Iterator[None]:
+    """A context in which this thread treats subnormal numbers as zero."""
+    import torch
+
+    before = flushes_denormals()
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(before)
 
 
 def process_settings() -> dict[str, Any]:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from fedsim.core import step_losses
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.process.settings import flushing_denormals
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.thread_generator import CHECKPOINT_ERROR
 from fedsim.core.vectors import ALIGNED, Layout
@@ -62,15 +63,20 @@ class FlatModule:
         loss: the loss of outputs and targets.
         changed_buffers: names of the buffers that a forward pass in training changes.
         call: how the module is called.
+        flushes_subnormals: whether subnormal numbers count as zero while a gradient is computed.
 
     Raises:
         ConfigError: if the module has no trained parameters, or parameters of several dtypes.
     """
 
+    flushes_subnormals = False
+
     def __init__(
         self, module: nn.Module, precision: str = "float32", compile: bool = False, loss: Measure = CROSS_ENTROPY,
-        changed_buffers: Sequence[str] = (), call: ModuleCall = PLAIN,
+        changed_buffers: Sequence[str] = (), call: ModuleCall = PLAIN, flushes_subnormals: bool = False,
     ) -> None:  # fmt: skip
+        if flushes_subnormals:  # an attribute would change the hashes of all other modules
+            self.flushes_subnormals = True
         self.module = train_mode(module)
         self.precision, self.compile, self.loss = precision, compile, loss
         self.changed_buffers, self.call = tuple(changed_buffers), call
@@ -174,6 +180,10 @@ class FlatModule:
                 holder[key] = tensor
             torch.clear_autocast_cache()
 
+    def rounding(self) -> AbstractContextManager[None]:
+        """Return the context for the forward and the backward pass of a gradient."""
+        return flushing_denormals() if self.flushes_subnormals else nullcontext()
+
     def batch(self, inputs: Any, targets: Tensor) -> Batch:
         """Return examples and their targets as a batch for this module and its copies."""
         return Batch(inputs, targets, self.call, self.loss, self.layout.dtype, self._batch_norms)
@@ -229,7 +239,7 @@ class FlatModule:
                 view.copy_(values)
         device, batch = targets.device, self.batch(inputs, targets)
         generators: AbstractContextManager[None] = nullcontext() if seed is None else torch_seeded(seed, device)
-        with generators, torch.enable_grad():
+        with generators, torch.enable_grad(), self.rounding():
             with computing_in(self.precision, device):
                 loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
             if collector := step_losses.wanted():
@@ -270,7 +280,9 @@ class FlatModule:
         module = copy_with(self.module, shared_weights(self.module))
         for name in self.changed_buffers:
             module.get_buffer(name).data = module.get_buffer(name).detach().clone()
-        settings = self.precision, self.compile, self.loss, self.changed_buffers, self.call
+        settings: tuple[Any, ...] = self.precision, self.compile, self.loss, self.changed_buffers, self.call
+        if self.flushes_subnormals:
+            settings += (True,)
         return module, parameter_hooks(module), settings
 
     def __setstate__(self, state: tuple[nn.Module, list[list[Any]], tuple[Any, ...]]) -> None:

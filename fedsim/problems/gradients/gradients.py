@@ -158,7 +158,9 @@ class Gradients:
     def with_module(self, module: nn.Module, trace: Trace | None) -> Gradients:
         """Return a copy that trains another module by autograd, with the same loss and call."""
         flat = self.flat
-        other = FlatModule(module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, flat.call)
+        other = FlatModule(
+            module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, flat.call, flat.flushes_subnormals
+        )
         return replace(self, flat=other, trace=trace, manual=None, frozen=None, features=None, narrowings=_Cache())
 
     def for_thread(self) -> Gradients:
@@ -173,7 +175,9 @@ class Gradients:
             flat.bind(flat.values)  # as in `for_thread`
             module = copy_to_device(flat.module, device)
         call = flat.call if device.type == "cpu" else flat.call.on_gpu(module)
-        there = FlatModule(module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, call)
+        there = FlatModule(
+            module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, call, flat.flushes_subnormals
+        )
         other = replace(self, flat=there, manual=None, features=copy.copy(self.features))
         if self.manual is None or (device.type != "cpu" and other.normalises):  # on a GPU, autograd has cuDNN's code
             return other
@@ -245,7 +249,7 @@ class Gradients:
 
 def input_gradient(flat: FlatModule, inputs: Tensor, targets: Tensor) -> Tensor:
     """Return the gradient ``[n, ...]`` of the loss with respect to the examples, at the values that are bound."""
-    with torch.enable_grad():
+    with torch.enable_grad(), flat.rounding():
         inputs = inputs.detach().requires_grad_()
         outputs, targets, loss, _ = flat.call(flat.module, *moved((inputs, targets), flat.values.device))
         total = flat.loss(outputs, targets).sum() if loss is None else loss * len(targets)

@@ -15,6 +15,7 @@ from fedsim.problems.supervised import Supervised
 from fedsim.runs.loading import load
 from fedsim.runs.preparation.convolutions import WINOGRAD, offer_convolutions
 from fedsim.runs.preparation.norms import MANUAL_NORMS
+from fedsim.runs.preparation.subnormals import FLUSHED_SUBNORMALS, flush_subnormals
 from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.strategy import Strategy
 from fedsim.training.native import kernel_for
@@ -34,12 +35,17 @@ def needs_of(strategy: Strategy) -> RunNeeds:
 
 def arithmetic_of(pool: Pool, resumed: Any) -> Arithmetic:
     """Return the fastest code of a pool, or that with which the run in the directory ``resumed`` began."""
-    has_kernel = pool.device == "cpu" and kernel_for(pool.kernel) == "native"
+    is_cpu = pool.device == "cpu"
+    has_kernel = is_cpu and kernel_for(pool.kernel) == "native"
     if isinstance(resumed, Path):
         with suppress(FedsimError):  # a missing or damaged run is rejected later
             manifest = load(resumed).manifest
-            return Arithmetic(not manifest.get(MANUAL_NORMS), has_kernel and bool(manifest.get(WINOGRAD)))
-    return Arithmetic(winograd=has_kernel)
+            return Arithmetic(
+                norms_by_autograd=not manifest.get(MANUAL_NORMS),
+                winograd=has_kernel and bool(manifest.get(WINOGRAD)),
+                flushes_subnormals=is_cpu and bool(manifest.get(FLUSHED_SUBNORMALS)),
+            )
+    return Arithmetic(winograd=has_kernel, flushes_subnormals=is_cpu)
 
 
 def prepare_problem(
@@ -52,3 +58,5 @@ def prepare_problem(
     prepare_encoded(problem, clients, randomness, initial, resumed)
     if arithmetic.winograd:
         offer_convolutions(problem, strategy)
+    if arithmetic.flushes_subnormals:
+        flush_subnormals(problem)
