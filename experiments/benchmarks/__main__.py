@@ -28,6 +28,7 @@ from experiments.benchmarks import (
     large_model,
     many_workers,
     paper_size,
+    subnormals,
     tables,
     targets,
     training,
@@ -62,6 +63,7 @@ PARTS = (
     "resnet",
     "methods",
     "clipped",
+    "subnormals",
     "full_size",
     "distilgpt2",
     "folders",
@@ -69,7 +71,7 @@ PARTS = (
 
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
-    "clipped", "full_size", "study", "tuned", "W4", "resnet_bn", "resnet_7x7", "vgg",
+    "clipped", "full_size", "study", "tuned", "W4", "resnet_bn", "resnet_7x7", "vgg", "subnormals",
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
@@ -367,6 +369,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         paper_size.measure_methods(report)
     if "clipped" in parts:
         clipped_steps.measure_clipped_steps(report)
+    if "subnormals" in parts:
+        subnormals.measure_subnormals(report)
     if "full_size" in parts:
         full_size.measure_full_size(report, folder / "full_size")
     if "distilgpt2" in parts:
