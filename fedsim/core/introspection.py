@@ -150,6 +150,7 @@ def is_users(value: type | FunctionType | ModuleType) -> bool:
 
 OUTPUTS = (
     "logging.",
+    "loguru.",
     "_io.TextIOWrapper",
     "_csv.writer",
     "torch.utils.tensorboard.",

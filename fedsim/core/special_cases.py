@@ -32,6 +32,9 @@ MISREAD_GRAPH = "misread_graph"
 BROADCAST, IGNORED_CLASS, UNPADDED = "broadcast_function", "ignored_class", "unpadded_evaluation"
 """Keys of the manifest of a run that an earlier release has begun with a wrong loss or metric."""
 
+LOST_PAIRS, SWAPPED_ADAPTER = "lost_pairs", "swapped_adapter"
+"""Keys of the manifest of a run in which release 0.10.0 has given the user's loss or metric the wrong tensors."""
+
 HIDDEN_SCHEDULE = "hidden_schedule"
 """Key of the manifest of a run in which release 0.9.0 has called the wrong base class of a schedule."""
 

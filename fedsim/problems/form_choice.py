@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from itertools import combinations
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -61,6 +62,7 @@ class FormChoice:
         remarks: a line for ``run.log`` about each function.
         doubts: lines about the functions that work in both forms, with different results.
         has_corrected: whether a function would have been broadcast over the batch.
+        has_kept_pairs: whether a function keeps its form only because it pairs a tensor with itself.
     """
 
     def __init__(self, given: GivenForm, of_server: Encoding | None) -> None:
@@ -69,7 +71,7 @@ class FormChoice:
         self.chosen: dict[str, Any] = {}
         self.remarks: list[str] = []
         self.doubts: list[str] = []
-        self.has_corrected = False
+        self.has_corrected = self.has_kept_pairs = False
 
     def choose(
         self, column: str, measure: Measure, outputs: Tensor, targets: Tensor, is_aligned: bool = False
@@ -118,7 +120,13 @@ class FormChoice:
             # A ranking by `x.view(-1, 1) - x` has no pairs for columns either, but then it compares nothing.
             if trial.run(given).is_void and not trial.run(None).is_void:
                 return None
-            warn_once(f"{trial.setting}: would compare all pairs of examples for {ours}, so it gets {own}, as given")
+            if all(each.means_pairs for each in in_ours):
+                self.has_kept_pairs = True
+                return None
+            warn_once(
+                f"{trial.setting}: would compare all pairs of examples for {ours}, so it gets {own}, as given; if the "
+                "pairs are meant, begin your function by flattening its tensors of the shape [n, 1]"
+            )
             self.has_corrected = True
             return given
         if not all(map(_Attempt.agrees, in_ours, as_given)):
@@ -140,6 +148,8 @@ class _Attempt(NamedTuple):
     """Whether it has made a tensor with two axes that are as long as the batch."""
     is_void: bool = False
     """Whether its value is NaN, or its gradient is 0."""
+    means_pairs: bool = False
+    """Whether it has paired a tensor with itself, which no mistaken broadcast does."""
 
     def agrees(self, other: _Attempt) -> bool:
         """Return whether two calls have the same values, up to rounding."""
@@ -190,7 +200,8 @@ class _FunctionTrial(NamedTuple):
             return _Attempt(works=False)
         watch.see(arrays)  # it does not see the calls of NumPy
         means = tuple(float(each.mean()) for each in arrays)
-        return _Attempt(True, means, watch.has_pairs, bool(np.isnan(means).all()) or not has_gradient)
+        is_void = bool(np.isnan(means).all()) or not has_gradient
+        return _Attempt(True, means, watch.has_pairs, is_void, watch.means_pairs)
 
 
 class _PairWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -198,7 +209,8 @@ class _PairWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __init__(self, length: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._length, self.has_pairs = length, False
+        self._length = length
+        self.has_pairs = self.means_pairs = False
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -210,13 +222,25 @@ class _PairWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = function(*args, **(kwargs or {}))
-        self.see(tensors_in(result))
+        results = list(tensors_in(result))
+        self.see(results)
+        if any(each.shape.count(self._length) > 1 for each in results):
+            self.means_pairs |= any(_are_crossed(*two) for two in combinations(tensors_in(args), 2))
         return result
+
+
+def _are_crossed(one: Tensor, other: Tensor) -> bool:
+    """Return whether two operands are views of the same numbers along different axes, also if they are expanded."""
+    if one.layout is not torch.strided or other.layout is not torch.strided:
+        return False
+    return one.data_ptr() == other.data_ptr() and (one.shape, one.stride()) != (other.shape, other.stride())
 
 
 def take_forms(problem: Any, forms: FormChoice) -> None:
     """Record the forms of the user's functions: in the encoding for nodes, and in the remarks for ``run.log``."""
     problem._fedsim_doubts, problem._fedsim_was_broadcast = tuple(forms.doubts), forms.has_corrected
+    if forms.has_kept_pairs != problem._fedsim_keeps_pairs:  # otherwise pickles gain an attribute
+        problem._fedsim_keeps_pairs = forms.has_kept_pairs
     problem.remarks = (*problem.remarks, *forms.remarks)
     problem._new_remarks += tuple(forms.remarks)
     if forms.chosen and problem._encoding is not None:

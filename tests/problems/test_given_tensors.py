@@ -295,16 +295,63 @@ def test_workers_take_the_form_of_the_driver(cluster, no_task_is_short):
     assert difference(by_fedsim(problems[0]).model, by_fedsim(problems[1], pool=RayPool(workers=2)).model) == 0
 
 
+class Adapter:
+    def __init__(self, func):
+        self.func = func
+
+    def __call__(self, outputs, labels):
+        return self.func(labels, outputs)
+
+
+def ordered_pairs(outputs, labels):
+    return ((outputs.view(-1, 1) > outputs) == (labels.view(-1, 1) > labels)).float().mean()
+
+
+def with_ranking(outputs, labels):
+    signs = (labels.reshape(-1, 1) - labels).sign()
+    return (outputs - labels).square().mean() + (1 - signs * (outputs.view(-1, 1) - outputs.detach())).relu().mean()
+
+
+def flattened(outputs, labels):
+    """Pairs outputs with labels on purpose, as the warning advises."""
+    return broadcast(outputs.flatten(), labels.flatten())
+
+
+def test_an_adapter_of_scikit_learn_gets_the_outputs_first():
+    model = nn.Linear(6, 1)
+    last, outputs = final(model, X, problem_of(X, NUMBERS, model, "numbers", metrics={"own": Adapter(sk.r2_score)}))
+    assert last["own"] == pytest.approx(sk.r2_score(NUMBERS[TRAIN:], outputs), abs=1e-5)
+
+
+@pytest.mark.parametrize("loss", [with_ranking, flattened])
+def test_pairs_that_are_meant_stay_if_the_labels_are_a_column(loss, caplog):
+    start, y = nn.Linear(6, 1), NUMBERS[:, None]
+    run = by_fedsim(problem_of(X, y, start, "numbers", loss=loss, metrics=ordered_pairs, scale_targets=False))
+    model = by_loop(start, list(zip(X, NUMBERS, strict=True)), lambda net, batch: loss(net(batch[0])[:, 0], batch[1]))
+    assert_same_weights(run, model)
+    expected = ordered_pairs(model(X[TRAIN:])[:, 0], NUMBERS[TRAIN:]).item()
+    assert run.metrics["ordered_pairs"].iloc[-1] == pytest.approx(expected)
+    assert "all pairs" not in caplog.text
+
+
 @pytest.mark.parametrize(
-    ("settings", "mark"),
-    [({"loss": broadcast}, "all pairs"), ({"metrics": sk.r2_score}, "y_true"), ({"metrics": sk.max_error}, None)],
+    ("release", "y", "settings", "mark"),
+    [
+        ("0.9.0", NUMBERS, {"loss": broadcast}, "all pairs"),
+        ("0.9.0", NUMBERS, {"metrics": sk.r2_score}, "y_true"),
+        ("0.9.0", NUMBERS, {"metrics": sk.max_error}, None),
+        ("0.9.0", NUMBERS[:, None], {"loss": with_ranking}, None),
+        ("0.10.0", NUMBERS[:, None], {"loss": with_ranking}, "lost its pairs"),
+        ("0.10.0", NUMBERS, {"metrics": Adapter(sk.r2_score)}, "the labels first"),
+        ("0.10.0", NUMBERS, {"metrics": partial(sk.r2_score, force_finite=True)}, None),
+    ],
 )
-def test_a_run_of_0_9_that_goes_on_corrected_is_marked(settings, mark, tmp_path):
+def test_an_earlier_run_that_goes_on_corrected_is_marked(release, y, settings, mark, tmp_path):
     stored = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     start, manifest = nn.Linear(6, 1), tmp_path / "run/manifest.json"
-    by_fedsim(problem_of(X, NUMBERS, start, "numbers", **settings), rounds=1, **stored)
-    manifest.write_text(manifest.read_text().replace(f'"fedsim": "{fedsim.__version__}"', '"fedsim": "0.9.0"'))
-    run = by_fedsim(problem_of(X, NUMBERS, start, "numbers", **settings), resume=True, allow_changes=True, **stored)
+    by_fedsim(problem_of(X, y, start, "numbers", **settings), rounds=1, **stored)
+    manifest.write_text(manifest.read_text().replace(f'"fedsim": "{fedsim.__version__}"', f'"fedsim": "{release}"'))
+    run = by_fedsim(problem_of(X, y, start, "numbers", **settings), resume=True, allow_changes=True, **stored)
     assert [mark in each for each in correction_warnings({"own": [run]})] == [True] * bool(mark)
 
 

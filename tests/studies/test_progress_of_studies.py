@@ -91,6 +91,9 @@ def test_the_list_follows_a_study_from_before_its_first_run(start, capsys):
     assert listed(capsys)[2] == "Ours tuning 1 0 0 0 1 local.lr=0.01*"
     assert main(["report", "runs"]) == 2
     assert "4 of 4 final runs are missing" in capsys.readouterr().err
+    with pytest.raises(fedsim.ConfigError, match=f"give {OUT}/tuning"):
+        fedsim.load(OUT)
+    assert len(fedsim.load(f"{OUT}/tuning")) == 1
     start(2)
     (run,) = fedsim.load(OUT)
     value = run.metrics["distance"].iloc[-1]

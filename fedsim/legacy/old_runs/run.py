@@ -6,15 +6,25 @@ import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from typing_extensions import override
 
 from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
-from fedsim.core.special_cases import BROADCAST, HIDDEN_SCHEDULE, IGNORED_CLASS, MISREAD_GRAPH, UNPADDED
+from fedsim.core.special_cases import (
+    BROADCAST,
+    HIDDEN_SCHEDULE,
+    IGNORED_CLASS,
+    LOST_PAIRS,
+    MISREAD_GRAPH,
+    SWAPPED_ADAPTER,
+    UNPADDED,
+)
 from fedsim.devices.edges import EdgeFile
 from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip, schedules
+from fedsim.problems.scoring.metrics import is_of_sklearn
 from fedsim.problems.supervised import Supervised
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import BY_SPECIAL_CASE, PARAMETERS, RULED_OUT, began_in, corrections_since
@@ -75,6 +85,10 @@ class OldRun:
         was_saved_by_0_9 = str(self._run.manifest.get("fedsim")).startswith("0.9.")
         if HIDDEN_SCHEDULE in self._run.manifest or (was_saved_by_0_9 and schedules.had_hidden_schedule(sim)):
             entries[HIDDEN_SCHEDULE] = True
+        was_saved_by_0_10 = str(self._run.manifest.get("fedsim")).startswith("0.10.")
+        for case in _measures_broken_in_0_10(sim.problem):
+            if was_saved_by_0_10 or case in self._run.manifest:
+                entries[case] = True
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
         known = corrections_since(run)
         for each in known:
@@ -130,6 +144,19 @@ def _absent_from_graphs(sim: Simulation) -> list[str]:
     if not has_weights:
         lacking.append("edge weights")
     return lacking
+
+
+def _measures_broken_in_0_10(problem: object) -> list[str]:
+    """Return the special cases of a prepared problem's loss and metrics, which only release 0.10.0 got wrong."""
+    if not isinstance(problem, Supervised):
+        return []
+    functions: list[Any] = [each.function for each in problem._metrics.values()]
+    adapters = [each for each in functions if getattr(each, "func", None) and not isinstance(each, partial)]
+    cases = {
+        LOST_PAIRS: problem._fedsim_keeps_pairs,
+        SWAPPED_ADAPTER: any(is_of_sklearn(each.func) for each in adapters),
+    }
+    return [case for case, applies in cases.items() if applies]
 
 
 def _corrected_measures(problem: object) -> list[str]:

@@ -325,11 +325,15 @@ def metrics_of(metrics: Any, known: Mapping[str, Measure] = METRICS) -> dict[str
     return measures
 
 
+def is_of_sklearn(function: Any) -> bool:
+    """Return whether a function is one of ``sklearn.metrics``."""
+    # By identity, because a user's wrapper may have copied the name and the module, and swap the arguments itself.
+    return getattr(sys.modules.get("sklearn.metrics"), measure_name(function), None) is function
+
+
 def _own_metric(column: str, function: Callable[..., Any]) -> Measure:
     """Return a user's metric. It gets all outputs at once, because its result may not be a mean over examples."""
     measure = Measure(column, function, by_example=False)
-    inner: Any = getattr(function, "func", function)
-    # By identity, because a user's wrapper may have copied the name and the module, and swap the arguments itself.
-    if getattr(sys.modules.get("sklearn.metrics"), measure_name(inner), None) is inner:
+    if is_of_sklearn(function.func if isinstance(function, partial) else function):
         measure.labels_first = "X" not in inspect.signature(function).parameters  # as in silhouette_score(X, labels)
     return measure

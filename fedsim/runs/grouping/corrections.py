@@ -24,10 +24,12 @@ from fedsim.core.special_cases import (
     HIDDEN_SCHEDULE,
     IGNORED_CLASS,
     LARGER_ROUND,
+    LOST_PAIRS,
     LOWERED_STEPS,
     MISREAD_GRAPH,
     RATE_AFTER_DRAW,
     SPECIAL_CASES,
+    SWAPPED_ADAPTER,
     UNPADDED,
 )
 from fedsim.legacy.unrecorded import unrecorded_gaps
@@ -534,6 +536,8 @@ CORRECTIONS = (
         lambda run: HIDDEN_SCHEDULE in run.manifest,
         "a schedule with several base classes skipped the __call__ of a later one",
     ),
+    CorrectedResult("0.11.0", lambda run: LOST_PAIRS in run.manifest, "its own loss or metric lost its pairs"),
+    CorrectedResult("0.11.0", lambda run: SWAPPED_ADAPTER in run.manifest, "its own metric got the labels first"),
 )  # fmt: skip
 
 

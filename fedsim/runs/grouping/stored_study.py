@@ -192,13 +192,19 @@ def runs_in(folders: Sequence[Contents], warn: Warn, unfinished: bool, with_fail
             if study.notice:
                 warn(Notice(f"{study.folder}: {study.notice}"))
         else:
-            name = str(study.folder)
-            empty.append(f"{name}: has no complete final run yet. {study.notice} See fedsim list {shlex.quote(name)}")
+            empty.append(_without_final_runs(study))
     if empty and not runs:
         raise ConfigError(empty[0])
     for line in empty:
         warn(line)
     return runs
+
+
+def _without_final_runs(study: StoredStudy) -> str:
+    text = f"{study.folder}: has no complete final run yet. {study.notice}"
+    if (study.folder / TUNING).is_dir():
+        text += f" For its tuning runs, give {study.folder / TUNING} instead."
+    return f"{text} See fedsim list {shlex.quote(str(study.folder))}"
 
 
 def only_study(directories: Sequence[str | Path]) -> StoredStudy | None:
