@@ -11,6 +11,7 @@ from fedsim.core.shell import quoted
 from fedsim.report.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook
+from fedsim.runs.provenance.code.module_values import naming_assignments
 from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
@@ -26,6 +27,7 @@ def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[True], **more: An
 @overload
 def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[False] = False, **more: Any) -> RunList: ...
 @one_version()
+@naming_assignments()
 def sweep(
     *settings: str | Mapping[str, Any],
     jobs: int | None = None,

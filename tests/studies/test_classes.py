@@ -118,3 +118,24 @@ def test_members_get_the_default_dtype_and_report_values_that_they_lack(tmp_path
         del sys.modules["tuned_values"]
     assert run.finished
     assert "tuned_values.Of.shift is 0.25 in your program, but 0.5 in the runs" in capfd.readouterr().err
+
+
+def test_a_later_call_names_the_numbers_that_the_program_has_assigned(tmp_path, monkeypatch, capsys):
+    (tmp_path / "of_plots.py").write_text("WIDTH = 1\n")
+    (tmp_path / "assigned.py").write_text(
+        "from fedsim.strategies.fedavg import FedAvg\ncfg = {'factor': 1.0, 'built': 0}\n"
+        "class Ours(FedAvg):\n    def check(self, clients):\n        cfg['built'] += 1\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    used, unused = map(importlib.import_module, ("assigned", "of_plots"))
+    study = {"settings": {"problem": "quadratic"}, "budget": {"rounds": 1}, "methods": {"A": {"strategy": used.Ours}}}
+    lines = []
+    try:
+        for factor in (1.0, 0.1, 0.1, 1.0):
+            used.cfg["factor"] = unused.WIDTH = factor
+            fedsim.compare(study, out=tmp_path / "out", dry_run=True)
+            lines.append(capsys.readouterr().err.partition("has changed ")[2].partition(" since")[0])
+    finally:
+        del sys.modules["assigned"], sys.modules["of_plots"]
+    assert used.cfg["built"] >= 4
+    assert lines == ["", *["assigned.cfg.factor from 1.0 to 0.1"] * 2, ""]

@@ -6,6 +6,7 @@ repeat a run, because one of them may be a timestamp.
 
 from __future__ import annotations
 
+import contextlib
 import reprlib
 import sys
 from collections.abc import Iterator, Mapping
@@ -16,9 +17,10 @@ import numpy as np
 
 from fedsim.core.import_record import TEXTS
 from fedsim.core.introspection import is_fedsim, is_users
-from fedsim.core.snapshot import imported_text
+from fedsim.core.snapshot import current_snapshot, imported_text
 from fedsim.pool.transport import user_modules
 from fedsim.problems.torch_modules.references import parts_of
+from fedsim.runs.loading import print_warning
 from fedsim.runs.provenance.named_files import values_sha256
 
 __all__: list[str] = []
@@ -41,6 +43,9 @@ class _Noted(NamedTuple):
 
 
 _noted: dict[str, _Noted] = {}
+
+_after_call: dict[str, _Noted] = {}
+"""The modules that studies and sweeps have used, by path, as the last call has left them."""
 
 
 def module_values() -> dict[str, str]:
@@ -71,6 +76,41 @@ def imported_numbers() -> dict[str, dict[str, str]]:
                 _noted[path] = _Noted(module.__spec__, text, _numbers_in(module))
             numbers[path] = _noted[path].numbers
     return numbers
+
+
+@contextlib.contextmanager
+def naming_assignments() -> Iterator[None]:
+    """Context of a study or sweep, which warns of the numbers that the program has changed since the previous one.
+
+    A reused run cannot notice them. The comparison begins at the end of that call, whose constructors may count.
+    """
+    assigned: dict[str, dict[str, tuple[str, str]]] = {}
+    for path, old in _after_call.items():
+        if (new := _present(path)) and new.spec is old.spec and new.text == old.text:
+            keys = [key for key, each in old.numbers.items() if new.numbers.get(key, each) != each]
+            assigned[path] = {key: (old.numbers[key], new.numbers[key]) for key in keys}
+    try:
+        yield
+    finally:
+        snapshot, clauses = current_snapshot(), []
+        for path in list(TEXTS):
+            if snapshot and path in snapshot.files and (left := _present(path)):
+                _after_call[path] = left
+                for key, (before, now) in assigned.get(path, {}).items():
+                    left.numbers[key] = before  # so that later calls warn, too
+                    clauses.append(f"{key} from {before} to {now}")
+    if clauses:
+        print_warning(
+            f"your program has changed {', '.join(clauses)} since an earlier call, but runs import your files anew; "
+            "make such values settings, or change the files"
+        )
+
+
+def _present(path: str) -> _Noted | None:
+    """Return the present numbers of a user's file; None if it is not imported."""
+    if (text := imported_text(path)) is None or is_fedsim(name := TEXTS[path][0]):
+        return None
+    return _Noted(sys.modules[name].__spec__, text, _numbers_in(sys.modules[name]))
 
 
 def _numbers_in(module: ModuleType) -> dict[str, str]:
