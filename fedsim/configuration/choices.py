@@ -76,6 +76,9 @@ These parameters are not settings: the command line has ``local.lr=0.1``, not ``
 _OURS = "-of-fedsim"
 """Ending of a name that means fedsim's choice, although a file of the user has taken its name."""
 
+OF_CLASS = "-of-class-"
+"""Stands between the name and the class of a choice without a file, which a repeated run may need."""
+
 _EXTRA_FOLDERS: list[Path] = []
 """The folders of :func:`extra_choices`."""
 
@@ -154,8 +157,8 @@ def our_name(group: str, name: str, folder: Path) -> str:
 
 
 def plain_name(name: str) -> str:
-    """Return the name of a choice, given a result of :func:`our_name`."""
-    return name.removesuffix(_OURS)
+    """Return the name of a choice, given a result of :func:`our_name`, or a name with ``OF_CLASS``."""
+    return name.removesuffix(_OURS).partition(OF_CLASS)[0]
 
 
 def _user_choice_file(group: str, name: str, folder: Path) -> Path | None:
@@ -305,15 +308,22 @@ def load_choice(group: str, path: Path) -> DictConfig:
     Raises:
         ConfigError: if the file cannot be read, or the class cannot be imported.
     """
-    config = read_choice(group, path)
     if group == "experiment":
-        if not config:
+        from fedsim.configuration.repeated_run import read_experiment  # it imports this module
+
+        if not (config := read_experiment(path)):
             warn_once(f"{path}: has no settings, so the run has the defaults")
         return OmegaConf.create(for_hydra(config, (*PARTS, *EXECUTION), path))
+    config = read_choice(group, path)
     # A file with `defaults` changes another choice. The defaults of the class would replace the values of this choice.
     if isinstance(config.get("_target_"), str) and "defaults" not in config:
         config = {**listed_defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ())), **config}
     return OmegaConf.create(config)
+
+
+def class_settings(group: str, target: str) -> dict[str, Any]:
+    """Return the settings of a choice that only names a class."""
+    return {**listed_defaults(target, f"{group}._target_", PROVIDED.get(group, ())), "_target_": target}
 
 
 def without_replaced_defaults(section: Any, group: str, choices: Mapping[str, str]) -> Any:
@@ -418,9 +428,12 @@ class ChoiceSource(ConfigSource):
             warn(old_choice, target)
             section = OmegaConf.create({**listed_defaults(target, old_choice), "_target_": target})
             return ConfigResult(self.provider, self.full_path(), section, {"package": None})
+        group, target = config_path.partition("/")[0], config_path.removesuffix(".yaml").partition(OF_CLASS)[2]
+        if target and group != "experiment":
+            section = OmegaConf.create(class_settings(group, target))
+            return ConfigResult(self.provider, self.full_path(), section, {"package": None})
         if path is None:
             raise ConfigLoadError(f"{config_path}: not found")
-        group = config_path.partition("/")[0]
         config = load_choice(group, path)
         if path.parent == CONFIG_FOLDER / "strategy" and "defaults" in config:
             config.defaults = [_with_our_name(each, Path(self.path)) for each in config.defaults]
@@ -429,7 +442,7 @@ class ChoiceSource(ConfigSource):
 
     @override
     def is_config(self, config_path: str) -> bool:
-        return self._find(config_path) is not None or _old_choice(config_path) in OLD_CHOICES
+        return self._find(config_path) is not None or _old_choice(config_path) in OLD_CHOICES or OF_CLASS in config_path
 
     @override
     def is_group(self, config_path: str) -> bool:

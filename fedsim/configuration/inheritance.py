@@ -28,7 +28,7 @@ from fedsim.configuration.choices import (
 )
 from fedsim.configuration.constructors import check_settings, locate, parameters
 from fedsim.configuration.experiments import as_command, for_hydra
-from fedsim.configuration.yaml_files import read_settings
+from fedsim.configuration.repeated_run import read_experiment
 from fedsim.core.errors import ConfigError
 from fedsim.devices import availability
 from fedsim.legacy.settings import OLD_KEYS, is_old_key
@@ -195,7 +195,7 @@ def experiment_layers(name: Any, within: tuple[Path, ...] = ()) -> list[dict[str
     path = choice_file("experiment", name.removesuffix(".yaml"), Path.cwd()) if isinstance(name, str) else None
     if path is None or path in within:  # Hydra reports both
         return []
-    written = read_settings(path)
+    written = read_experiment(path)
     bases = (str(Path(name).parent / each).removeprefix("/experiment/") for each in _bases(written))
     removed = {key: None for key in written if str(key).startswith("~")}
     own = as_command(for_hydra(written, (*PARTS, *EXECUTION), path)) | removed | {"experiment": name}

@@ -16,13 +16,22 @@ def chosen_name(group: str, value: Any, manifest: Mapping[str, Any]) -> str | No
     """Return the name of a run's choice in a group, given its stored value; None if ``group`` is another key."""
     choices = manifest.get("choices")
     if group != "preset" and isinstance(choices, Mapping) and isinstance(name := choices.get(group), str):
-        return name
+        return fitting_name(group, name, value.get("_target_") if isinstance(value, Mapping) else None)
     if group not in PARTS or not isinstance(value, Mapping) or "_target_" not in value:
         return None
     target = str(value["_target_"])
     if target.startswith("fedsim.") and "none" in _choices(group).get(target.rpartition(".")[2], {}):
         return "none"
     return choice_of(group, target) or class_text(group, target)
+
+
+def fitting_name(part: str, name: str, target: Any) -> str:
+    """Return the name of a choice, unless ``_target_`` has put the class of another of fedsim's choices into it."""
+    class_name = str(target).rpartition(".")[2]
+    is_ours = part in PARTS and str(target).startswith("fedsim.") and class_name in _choices(part)
+    if is_ours and class_of(part, name) not in (None, class_name):
+        return choice_of(part, target) or class_text(part, target)
+    return name
 
 
 def class_text(part: str, target: str) -> str:

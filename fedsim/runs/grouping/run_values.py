@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fedsim.core.checks import parse_scalar
-from fedsim.runs.choice_names import choice_of, class_text
+from fedsim.runs.choice_names import choice_of, chosen_name, class_text
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.python_models import WEIGHTS, model_settings
@@ -108,7 +108,8 @@ def short_name(part: str, settings: ComparedSettings, run: Run) -> str:
     """
     choices = run.manifest.get("choices")
     names = [settings.values.get(f"{part}.name"), settings.values.get(part)]
-    names += [choices.get(part)] if isinstance(choices, Mapping) else []
+    if isinstance(choices, Mapping) and part in choices:
+        names.append(chosen_name(part, run.config.get(part), run.manifest))
     names += [run.manifest.get("strategy")] if part == "strategy" else []
     name = next((each for each in names if isinstance(each, str) and each), None)
     if name is not None:

@@ -1,0 +1,145 @@
+"""Turns the ``config.yaml`` of a run into an experiment that repeats the run.
+
+The file has all values, but only the manifest has the names of the choices. The experiment gets these choices, and the
+values that differ from theirs. So overrides act as on the original command: ``strategy=fedprox`` brings its
+``local.prox``, and a schedule follows ``rounds``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from fedsim.configuration.choices import (
+    CONFIG_FOLDER,
+    CONFIG_NAME,
+    EXECUTION,
+    OF_CLASS,
+    PARTS,
+    class_settings,
+    default_name,
+    default_settings,
+    our_name,
+    preset,
+    read_choice,
+)
+from fedsim.configuration.stored import completed, with_auto_checkpoints
+from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.errors import ConfigError, FedsimError, warn_once
+from fedsim.runs.choice_names import chosen_name
+from fedsim.runs.loading import MARKER, is_complete, load
+from fedsim.runs.parts import named_code, sections
+from fedsim.runs.results import Run
+from fedsim.runs.settings import find_setting, is_command
+from fedsim.runs.trust import foreign_code, has_signed_settings, is_trusted
+
+_GROUPS = (*PARTS, *EXECUTION)
+
+_OF_THE_ORIGINAL = ("out", "overwrite")
+"""With these settings, a repetition could replace the run."""
+
+
+def read_experiment(path: Path) -> dict[str, Any]:
+    """Return the settings of an experiment. The configuration of a run, or a copy of it, also gets choices.
+
+    Raises:
+        ConfigError: if the file cannot be read, or its run cannot be repeated.
+    """
+    written, file = read_settings(path), path.resolve()
+    if (file.parent / MARKER).exists() or is_complete(file.parent):
+        if file.name == "config.yaml":
+            try:
+                return _repetition(load(file.parent), is_trusted(file.parent))
+            except FedsimError as error:
+                raise ConfigError(f"experiment={path}: {error}") from None
+        if is_command(written):
+            written = {key: each for key, each in written.items() if key not in _OF_THE_ORIGINAL}
+    if "defaults" in written or not is_command(written):
+        return written
+    listed = []
+    for group in _GROUPS:
+        if find_setting(written, f"{group}._target_") not in (None, default_settings(group)["_target_"]):
+            listed.append({group: our_name(group, _choice(group, written[group], {})[0], Path.cwd())})
+    return {"defaults": listed, **written}
+
+
+def _repetition(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
+    """Return the experiment that repeats a run."""
+    config = completed(_checked_config(run, is_whole_file_signed))
+    strategy = _our_files("strategy").get(_choice("strategy", config["strategy"], run.manifest)[0])
+    implied, of_preset = {}, {}
+    if strategy and (changes := preset(strategy)):
+        implied, of_preset = changes.choices, read_settings(strategy)
+    listed = []
+    for group in [each for each in _GROUPS if each in config]:
+        name, defaults = _choice(group, config[group], run.manifest)
+        if name != implied.get(group, default_name(group)):
+            listed.append({group: our_name(group, name, Path.cwd())})
+        config[group] = _differing(config[group], defaults | of_preset.get(group, {}), config)
+    return {"defaults": listed, **config}
+
+
+def _checked_config(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
+    """Return the settings that a repetition takes from a run, which may be another person's. Nothing is imported."""
+    config = {key: each for key, each in with_auto_checkpoints(run.config, run).items() if key not in _OF_THE_ORIGINAL}
+    is_of_script = any(dotted.startswith("__main__.") for _, dotted in named_code(config))
+    if is_of_script or not (is_command(config) and run.manifest.get("choices")):
+        raise ConfigError("the run was built from Python objects; to repeat it, run its script or notebook again")
+    plain = read_settings(CONFIG_FOLDER / f"{CONFIG_NAME}.yaml").keys() - {"defaults", "hydra"}
+    for key, each in config.items():
+        if "${" in str(each) or not (key in plain or (key in _GROUPS and find_setting(each, "_target_"))):
+            raise ConfigError(f"{key} is not as a simulation stores it; edit a copy of the file, or give overrides")
+    if is_whole_file_signed:
+        return config
+    is_own = has_signed_settings(run.config, run.manifest)
+    if not is_own and (code := foreign_code(config)):
+        raise ConfigError(
+            f"was edited, or made by another user or in another folder, and its {code}; if you trust this code, give a "
+            "copy of the file, and a new out="
+        )
+    for group in [each for each in EXECUTION if each in config]:  # the signature of the settings does not cover these
+        section = config[group]
+        ours = [_our_settings(group, name)["_target_"] for name in _our_files(group)]
+        has_our_code = all(each["_target_"] in ours for _, each in sections({group: section}) if "_target_" in each)
+        if not (is_own and has_our_code) or section.get("address"):
+            del config[group]
+            if any(default_settings(group).get(name, each) != each for name, each in section.items()):
+                warn_once(f"{run.path}: its {group} is not repeated; if you need it, give it on the command line")
+    return config
+
+
+def _choice(group: str, section: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the name under which Hydra finds the class of a section, and the settings of this choice.
+
+    A user's own yaml file is not read, because it may have changed, or may have existed only during a call.
+    """
+    target, stated = str(section["_target_"]), chosen_name(group, section, manifest)
+    for name in _our_files(group):
+        if stated in (name, None) and _our_settings(group, name)["_target_"] == target:
+            return name, _our_settings(group, name)
+    name = re.sub(r"[^\w.+-]", "_", stated or "own").replace(OF_CLASS, "_")
+    return f"{name}{OF_CLASS}{target}", class_settings(group, target)
+
+
+@cache
+def _our_files(group: str) -> dict[str, Path]:
+    return {path.stem: path for path in sorted((CONFIG_FOLDER / group).glob("*.yaml"))}
+
+
+@cache
+def _our_settings(group: str, name: str) -> dict[str, Any]:
+    """Return the settings of one of fedsim's choices; for a preset, those of the strategy that it changes."""
+    if changes := preset(_our_files(group)[name]):
+        return _our_settings(group, changes.strategy)
+    written = read_choice(group, _our_files(group)[name])
+    return class_settings(group, written["_target_"]) | written
+
+
+def _differing(section: Mapping[str, Any], defaults: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of a section that differ from ``defaults``, which may refer to ``config`` by ``${rounds}``."""
+    referred = {f"${{{key}}}": each for key, each in config.items()}
+    defaults = {name: referred.get(str(each), each) for name, each in defaults.items()}
+    return {name: each for name, each in section.items() if repr(each) != repr(defaults.get(name, ...))}  # 1 is not 1.0

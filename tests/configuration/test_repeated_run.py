@@ -1,0 +1,104 @@
+"""``experiment=RUN/config.yaml`` repeats a run."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+import fedsim
+from fedsim import ConfigError
+from fedsim.configuration.assemble import Assembly
+from fedsim.configuration.choices import extra_choices
+from fedsim.configuration.compose import compose_run
+from fedsim.strategies.fedavg import FedAvg
+
+AGAIN = "experiment=first/config.yaml"
+SMALL = "clients=4 cohort=2 rounds=2 local.steps=2"
+CONVEX = f"{SMALL} problem=quadratic"
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("repeated.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Ours(FedAvg): ...\n")
+    yield
+    sys.modules.pop("repeated", None)
+
+
+def composed(words):
+    config, choices = compose_run(words.split(), Path.cwd())
+    choices.pop("experiment", None)
+    return config, choices
+
+
+def run(words):
+    return Assembly(*composed(words)).run()
+
+
+def test_a_repetition_has_the_same_bits_and_name_and_spares_the_original():
+    first = run(f"{SMALL} strategy=fedsam model=logistic partition=iid out=first overwrite=true")
+    second = run(AGAIN)
+    assert second.path.parent.name == "runs" and not second.config["overwrite"]
+    for key in ("model_sha256", "config_sha256", "choices", "strategy"):
+        assert second.manifest[key] == first.manifest[key]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("original", "changes"),
+    [
+        ("strategy=fedadam schedule=cosine group=Mine checkpoint.keep_final=true", "strategy=fedprox rounds=7"),
+        ("strategy=fedprox local.prox=0.0", "seed=3"),
+    ],
+)
+def test_overrides_act_as_on_the_original_command(original, changes):
+    run(f"{CONVEX} {original} out=first")
+    assert composed(f"{AGAIN} {changes}") == composed(f"{CONVEX} {original} {changes}")
+
+
+@pytest.mark.slow
+def test_a_class_without_a_yaml_file_keeps_its_name():
+    with extra_choices({("strategy", "Ours"): "repeated.Ours"}):
+        run(f"{CONVEX} strategy=Ours out=first")
+        expected = composed(f"{CONVEX} strategy=Ours")
+    assert composed(AGAIN) == expected
+    assert composed(f"{AGAIN} strategy=fedavg") == composed(CONVEX)
+
+
+@pytest.mark.slow
+def test_a_copy_keeps_its_folder_and_names_its_classes():
+    words = f"{SMALL} strategy=scaffold model=logistic partition=iid out=first"
+    run(words)
+    shutil.copy("first/config.yaml", "copy.yaml")
+    assert composed("experiment=copy.yaml") == composed(words)
+
+
+def test_the_class_of_another_strategy_is_not_labelled_fedavg():
+    made = run(f"{CONVEX} strategy._target_=fedsim.strategies.scaffold.Scaffold out=runs/first")
+    assert [made.setting("strategy"), *fedsim.load("runs").table.label] == ["scaffold"] * 2
+
+
+def test_a_run_of_python_objects_is_rejected():
+    fedsim.simulate(FedAvg(), stop=fedsim.Stop(rounds=1), clients=2, cohort=2, out="first")
+    with pytest.raises(ConfigError, match="built from Python objects"):
+        composed(AGAIN)
+
+
+def test_changed_files_of_a_run_import_no_code():
+    first = run(f"{CONVEX} out=first")
+    code = {"_target_": "repeated.Ours"}
+    for change in ({"strategy": code}, {"strategy._target_": "repeated.Ours"}, {"hydra": {}}, {"group": "${oc.env:A}"}):
+        Path("first/config.yaml").write_text(yaml.safe_dump(first.config | change))
+        with pytest.raises(ConfigError, match="a copy of the file"):
+            composed(AGAIN)
+    Path("mine.yaml").write_text(yaml.safe_dump(code))
+    Path("first/config.yaml").write_text(yaml.safe_dump(first.config | {"tracker": code}, sort_keys=False))
+    Path("first/manifest.json").write_text(json.dumps(first.manifest | {"choices": {"strategy": "mine"}}))
+    assert composed(AGAIN)[0] == composed(CONVEX)[0]
+    assert "repeated" not in sys.modules
