@@ -21,6 +21,7 @@ from fedsim.plots.style import OwnAxes, titled
 from fedsim.report.brief import Brief
 from fedsim.report.claim_texts import CLAIMS_FILE, claim_paragraphs, claim_tables, claims_csv
 from fedsim.report.claims import ClaimResult
+from fedsim.report.earlier_table import renew_table
 from fedsim.report.figures import Panel, save_both
 from fedsim.report.formats import FORMATS as FORMATS
 from fedsim.report.formats import as_markdown, markdown_lists
@@ -243,12 +244,14 @@ class BaseReport(ABC):
         ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
         The report by site adds ``report_sites.png``, ``.pdf``, ``.csv`` and ``.tex``. A study with several cases
         adds the figures of ratios, costs and the varied setting, and one with claims ``report_claims.csv``.
+        The unedited tables of an earlier report are renewed, too.
 
         Raises:
             ConfigError: if a file exists that the user has written or changed, unless ``overwrite`` is set.
             FedsimError: if a file cannot be written.
         """
         folder = Path(folder)
+        latex = latex or (is_output(folder, "report.tex") and is_output(folder, TABLE_FILE))
         names = [*file_names(html, latex), *self._figure_files]
         if self.sites:
             names.extend(SITE_FILES)
@@ -273,6 +276,7 @@ class BaseReport(ABC):
         for name, text in texts.items():
             with output(folder, name) as draft:
                 draft.write_text(text, encoding="utf-8", newline="\n")
+        renew_table(folder, self.table)
 
     def __str__(self) -> str:
         """Return the verdict, the table and its legend. The warnings were printed when the report was made."""

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from fedsim.report.brief import Wordings
 from fedsim.report.measures import COSTS, OWN, WORDS
 from fedsim.report.overview import SIMULATED_FIFTH, goal_text, reached_legend
-from fedsim.report.paper import Outcome, _cost_name, _seed_counts, tie_text
+from fedsim.report.paper import Outcome, _cost_name, _seed_counts, tie_text, with_cases
 from fedsim.report.result import Report
 from fedsim.report.verdict import _count, _name, _names
 from fedsim.runs.grouping.ranking import Ranking
@@ -73,11 +73,11 @@ def cases_legend(outcomes: Sequence[Outcome], cost: str | None) -> list[Wordings
 def _measure_wordings(outcomes: Sequence[Outcome], cost: str | None) -> tuple[str, str]:
     """Return what the table shows, in full and in short."""
     if cost in COSTS:
-        goals = {goal_text(each.comparison.target, each.in_per_cent) for each in outcomes}
+        goals = with_cases(outcomes, lambda each: goal_text(each.comparison.target, each.in_per_cent))
         short = f"{_cost_name(cost)} to the target"
-        full = f"{_cost_name(cost)} to {goals.pop()}" if len(goals) == 1 else short
+        full = f"{_cost_name(cost)} to {goals}"
     else:
-        short = " or ".join(dict.fromkeys(each.with_unit(each.short_name) for each in outcomes))
+        short = with_cases(outcomes, lambda each: each.with_unit(each.short_name))
         periods = ("on each site's own test rows" if each.metric_key == OWN else SIMULATED_FIFTH for each in outcomes)
         full = f"{short} {' or '.join(dict.fromkeys(periods))}"
     return full, short
@@ -95,5 +95,5 @@ def _kind_of_mean(rankings: Sequence[Ranking], cost: str | None) -> str:
 def _signs(rankings: Sequence[Ranking]) -> str:
     """Return the meaning of the marks that the table has."""
     marks = {each.mark(label) for each in rankings for label in each.order}
-    texts = {"best": "*: best.", "tied": f"†: next best, and {tie_text(rankings)}."}
+    texts = {"best": "*: best.", "tied": f"†: next best, and {tie_text(rankings)} (Holm's correction)."}
     return " ".join(text for mark, text in texts.items() if mark in marks)

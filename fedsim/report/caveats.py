@@ -13,14 +13,14 @@ from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES, UNSCHEDU
 from fedsim.report.comparison import Comparison
 from fedsim.report.data_use import data_use_warnings
 from fedsim.report.measures import COSTS, WORDS
-from fedsim.report.run_metrics import reversed_metrics
+from fedsim.report.run_metrics import late_rows, reversed_metrics
 from fedsim.report.targets import Target, first_reaching
 from fedsim.report.unpriced import unpriced_work
 from fedsim.report.warning_kinds import RARE_EVALUATIONS
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import began_in, correction_warnings
 from fedsim.runs.grouping.folds import fold_of
-from fedsim.runs.grouping.groups import Groups, without_references
+from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.limits import cut_short
 from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites, may_train_on_test_set
@@ -137,6 +137,35 @@ def data_findings(groups: Groups) -> list[str]:
         f"data{'' if len(labels) == len(groups) else f' of {named_groups(list(labels))}'}: {line}"
         for line, labels in found.values()
     ]
+
+
+def late_round_notes(comparisons: Mapping[str, Comparison]) -> list[str]:
+    """Return a line if methods with one budget of rounds average different rounds, given the comparisons by case."""
+    found = {case: spans for case, each in comparisons.items() if len(spans := _late_rounds(each)) > 1}
+    if not found:
+        return []
+    case, spans = next(iter(found.items()))
+    text = "; ".join(f"{span} for {', '.join(labels)}" for span, labels in spans.items())
+    if len(found) > 1:
+        case = f"{len(found)} cases, such as {case}"
+    where = f" in {case}" if case else ""
+    return [
+        f"Note: the budget is in rounds, but the last fifth of time covers different rounds{where}: {text}. "
+        "The final values do not depend on this period."
+    ]
+
+
+def _late_rounds(comparison: Comparison) -> dict[str, list[str]]:
+    """Return the groups by the rounds that their late means cover; nothing unless all have one budget of rounds."""
+    groups, metric = without_references(prefer_finished(comparison.groups)), comparison.target.metric
+    spans, budgets = defaultdict(list), set()
+    for label, runs in groups.items():
+        whole = [run for run in runs if run.summary.get("stopped") == "rounds" and run.has_metric(metric)]
+        budgets |= {str(run.setting("rounds")) for run in whole}
+        if rounds := [int(each) for run in whole for each in run.column("round")[late_rows(run, metric)]]:
+            first, last = min(rounds), max(rounds)
+            spans[f"round {last}" if first == last else f"rounds {first} to {last}"].append(label)
+    return spans if len(budgets) == 1 and metric != "round" else {}
 
 
 def spacing_warnings(comparison: Comparison, measure: str | None) -> list[str]:

@@ -14,6 +14,7 @@ from fedsim.core.outputs import check_outputs, is_output
 from fedsim.core.terminal import print_wrapped
 from fedsim.plots.options import CommandOptions, figure_options
 from fedsim.report.base import FORMATS, TABLE_FILE, file_names
+from fedsim.report.earlier_table import older_table
 from fedsim.report.figures import FIGURE_FILES
 from fedsim.report.making import make_report
 from fedsim.report.result import Report
@@ -196,13 +197,6 @@ def show_table(table: ResultsTable, format: str | None, folder: Path | None, ove
 def table_files(folder: Path) -> str:
     """Return the line that names the files of :func:`show_table`."""
     return f"table: {folder / STD_FILES['latex']} (also .md, .csv)"
-
-
-def older_table(folder: Path) -> str:
-    """Return the end of the line of files, if the folder has a table of :func:`show_table` from an earlier command."""
-    if is_output(folder, STD_FILES["latex"]):
-        return f"; add --table to update {STD_FILES['latex']}"
-    return ""
 
 
 def _write(report: Report, folder: Path, html: bool, latex: bool, overwrite: bool, drawn: dict[str, Any]) -> str:

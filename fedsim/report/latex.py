@@ -71,12 +71,18 @@ SYMBOLS = {
     "\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "`": r"\`{}",
     '"': r"\texttt{\char34}",
     "±": r"$\pm$", "\u00d7": r"$\times$", "·": r"$\cdot$", "\u2212": "$-$", "≤": r"$\leq$", "≥": r"$\geq$",
-    "→": r"$\to$",
-    "≈": r"$\approx$", "∞": r"$\infty$", "°": r"$^\circ$", "²": "$^2$", "³": "$^3$", "…": r"\ldots{}", "†": r"\dag{}",
+    "→": r"$\to$", "←": r"$\leftarrow$", "↑": r"$\uparrow$", "↓": r"$\downarrow$", "↔": r"$\leftrightarrow$",
+    "⇒": r"$\Rightarrow$", "⇐": r"$\Leftarrow$", "⇑": r"$\Uparrow$", "⇓": r"$\Downarrow$", "⇔": r"$\Leftrightarrow$",
+    "↗": r"$\nearrow$", "↘": r"$\searrow$", "↖": r"$\nwarrow$", "↙": r"$\swarrow$", "↕": r"$\updownarrow$",
+    "⟶": r"$\longrightarrow$", "⟵": r"$\longleftarrow$", "↦": r"$\mapsto$", "≠": r"$\neq$", "√": r"$\surd$",
+    "\N{SCRIPT SMALL L}": r"$\ell$",
+    "≈": r"$\approx$", "∞": r"$\infty$", "°": r"$^\circ$", "…": r"\ldots{}", "†": r"\dag{}",
     "\u2013": "--", "—": "---", "\u2018": "`", "\u2019": "'", "“": "``", "”": "''", "ß": r"\ss{}", "ø": r"\o{}",
     "Ø": r"\O{}", "ł": r"\l{}", "Ł": r"\L{}", "æ": r"\ae{}", "Æ": r"\AE{}",
 }  # fmt: skip
 """Characters that LaTeX would read as commands, or that its default fonts lack, with the code that prints them."""
+
+_SCRIPTS = {"<super>": r"\textsuperscript{%s}", "<sub>": r"\textsubscript{%s}"}
 
 ACCENTS = dict(
     zip("\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030a\u030b\u030c\u0327", "`'^~=u.\"rHvc", strict=True)
@@ -418,6 +424,12 @@ def _with_minus(text: str) -> str:
 def _character(character: str) -> str:
     if character in SYMBOLS or character.isascii():
         return SYMBOLS.get(character, character)
+    form, plain = unicodedata.decomposition(character).partition(" ")[0], unicodedata.normalize("NFKC", character)
+    if form in _SCRIPTS:
+        return _SCRIPTS[form] % "".join(map(_character, plain))
+    if form == "<fraction>":
+        above, _, below = plain.partition("\N{FRACTION SLASH}")
+        return f"$\\frac{{{above}}}{{{below}}}$"
     letter, *accents = list(unicodedata.normalize("NFKD", character))
     if letter.isascii() and letter.isalnum() and all(each in ACCENTS for each in accents):
         for accent in accents:

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from fedsim.core.checks import check_int
 from fedsim.report.baselines import find_baselines
-from fedsim.report.caveats import divergence_warnings, run_warnings, spacing_warnings
+from fedsim.report.caveats import divergence_warnings, late_round_notes, run_warnings, spacing_warnings
 from fedsim.report.claims import ClaimResult, claim_results, with_disagreements
 from fedsim.report.comparison import compare
 from fedsim.report.concurrency import concurrency_warnings
@@ -159,7 +159,8 @@ def _report_of_groups(
         for line in _ungrouped_seeds(complete):
             note(line)
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
-    report = Report(comparison, lines, notes, extra_tables, failed, rank_by=rank_by, caveats=caveats)
+    remarks = late_round_notes({"": comparison})
+    report = Report(comparison, lines, notes, extra_tables, failed, rank_by=rank_by, caveats=caveats, remarks=remarks)
     for line in (*divergence_warnings(comparison), *spacing_warnings(comparison, report.measure)):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
@@ -207,7 +208,7 @@ def report_of_cases(
     if not cases[0].label:
         only = _report_of_case(cases[0], given, caveats, warn=warn, warnings=warnings, notes=notes)
         only = replace(only, claims=_claims(cases, {"": only}, given), **of_study)
-        remarks = [*_trials(cases), *_tuning_remarks(cases[0], only)]
+        remarks = [*_trials(cases), *_tuning_remarks(cases[0], only), *only.remarks]
         return replace(only, remarks=remarks) if remarks else only
     reports = {
         case.label: _without_automatic_target(_report_of_case(case, given, caveats, warn=_ignore)) for case in cases
@@ -217,6 +218,7 @@ def report_of_cases(
     for line in lines:
         warn(line)
     remarks = _trials(cases) + [line for case in cases for line in _tuning_remarks(case, reports[case.label])]
+    remarks += late_round_notes({case.shown_label: reports[case.label].comparison for case in cases})
     of_study["claims"] = _claims(cases, reports, given)
     return ScenarioReport(cases, reports, [*warnings, *lines], notes, list(dict.fromkeys(remarks)), **of_study)
 

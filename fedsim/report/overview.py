@@ -24,7 +24,7 @@ LAST_FIFTH = "over the last fifth of the run"
 
 SIMULATED_FIFTH = "over the last fifth of simulated time"
 
-NOT_SIGNIFICANT = "Not significant: with these seeds, the gap to the best may be chance"
+NOT_SIGNIFICANT = "Not significant: after Holm's correction, the gap to the best may be chance"
 
 MISSES = (
     "A run that misses the target counts with its whole budget, which makes the mean a lower bound; (3/5) means that 3 "
@@ -163,7 +163,7 @@ def overview_legend(ranking: Ranking, table: TextTable) -> list[Wordings]:
     signs = " and ".join(sign for sign, mark in (("±", "±"), ("(a to b)", " to ")) if mark in cells)
     items: list[Wordings] = [[f"{signs}: 95 % confidence interval."]] if signs else []
     if UNDECIDED_PLACE in cells:
-        items.append((f"{NOT_SIGNIFICANT}.", ""))
+        items.append((f"{NOT_SIGNIFICANT}.", "Not significant: after Holm's correction.", ""))
     items.append(reached_legend([ranking]))
     if any(name.startswith("late ") for name in table.columns):
         items.append((f"Late: mean {LAST_FIFTH}.", "Late: last fifth of the run.", ""))

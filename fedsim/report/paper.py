@@ -185,7 +185,7 @@ def _by_cases(
     sections: dict[str, list[Sequence[Cell]]] = {}
     for section in dict.fromkeys(section for section, _ in at):
         row = [measured.get((section, name)) for name in columns]
-        rows = sections[section] = _goal_rows(outcomes, measure, row)
+        rows = sections[section] = []
         for label, runs in methods.items():
             cells = (cell(each, measure, label) if each else Cell(NONE) for each in row)
             rows.append([Cell(shown_label(label, runs)), *cells])
@@ -195,15 +195,16 @@ def _by_cases(
     return PaperTable(name, caption, ["Method", *values], sections, setting, dict(enumerate(above, 1)))
 
 
-def _goal_rows(outcomes: Sequence[Outcome], measure: str, row: Sequence[Outcome | None]) -> list[Sequence[Cell]]:
-    """Return a row with the target or the metric of each column; no row if all ``outcomes`` have the same."""
-    if measure in COSTS:
-        if len({each.goal for each in outcomes if measure in each.rankings}) > 1:
-            levels = (f"{each.comparison.target.level:g}" if each else NONE for each in row)
-            return [[Cell("(target)"), *map(Cell, levels)]]
-    elif len({each.metric_name for each in outcomes}) > 1:
-        return [[Cell("(metric)"), *(Cell(each.metric_name if each else NONE) for each in row)]]
-    return []
+def with_cases(outcomes: Sequence[Outcome], text_of: Callable[[Outcome], str]) -> str:
+    """Return the text that all outcomes have, or each with its cases, as in ``0.8 (IID) or 0.7 (Skewed)``."""
+    places: dict[str, dict[str, None]] = {}
+    for each in outcomes:
+        case = each.case
+        holds_in_scenario = len({text_of(other) for other in outcomes if other.case.scenario == case.scenario}) == 1
+        places.setdefault(text_of(each), {})[case.scenario if holds_in_scenario else case.shown_label] = None
+    if len(places) == 1:
+        return next(iter(places))
+    return " or ".join(f"{text} ({'; '.join(names)})" for text, names in places.items())
 
 
 def _gain_cell(ranking: Ranking, label: str, baseline: str) -> Cell:
@@ -278,7 +279,7 @@ def _kind(ranking: Ranking) -> str:
 
 
 def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
-    names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name, "in per cent") for each in outcomes))
+    names = with_cases(outcomes, lambda each: each.with_unit(each.metric_name, "in per cent"))
     kinds = {
         _kind(each.rankings[each.metric_key])
         if each.rankings[each.metric_key].relative
@@ -305,9 +306,10 @@ def _cost_name(cost: str) -> str:
 
 
 def _cost_title(outcomes: Sequence[Outcome], cost: str) -> str:
-    goals, target = {each.goal for each in outcomes}, outcomes[0].comparison.target
-    metrics = " or ".join(sorted({each.rpartition(" ")[0] for each in goals}))
-    goal = goals.pop() if len(goals) == 1 else f"the target {metrics}"
+    target = outcomes[0].comparison.target
+    metrics = {each.goal.rpartition(" ")[0] for each in outcomes}
+    shared = f"{metrics.pop()} " if len(metrics) == 1 else ""
+    goal = shared + with_cases(outcomes, lambda each: each.goal.removeprefix(shared))
     if target.in_a_row > 1:
         goal += f" in {target.in_a_row} evaluations in a row"
     if target.is_automatic:

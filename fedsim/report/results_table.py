@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import json
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +24,7 @@ from fedsim.report.latex import Cell, PaperTable, as_paper_latex
 from fedsim.report.measures import COSTS, OWN, WORDS, _samples
 from fedsim.report.overview import MISSES, last_fifth
 from fedsim.report.page import _html_tables
-from fedsim.report.paper import _BOLD, Outcome, _capital, _cost_name, _cost_title, _goal_rows, as_text_table
+from fedsim.report.paper import _BOLD, Outcome, _capital, _cost_name, _cost_title, as_text_table
 from fedsim.report.pivot import Heading, pivot
 from fedsim.report.summaries import final_and_best
 from fedsim.report.tables import NONE, _decimals, rounded
@@ -43,6 +44,9 @@ __all__: list[str] = []
 VALUES = ("late", "final", "best", *COSTS)
 
 STD_FILES = {"latex": "report_std.tex", "markdown": "report_std.md", "csv": "report_std.csv"}
+
+ARGUMENTS = "% Arguments of report.table: "
+"""Begins the line of the LaTeX code from which a later report makes the same table."""
 
 
 class _Entry(NamedTuple):
@@ -75,6 +79,8 @@ class ResultsTable:
     _study: str
     _paper: PaperTable | None = None
     """The table with headings in two levels."""
+    _arguments: str = "{}"
+    """Those of ``report.table``, as JSON."""
 
     @property
     def _numbers(self) -> list[str]:
@@ -102,7 +108,8 @@ class ResultsTable:
         check_choice("format", format, FORMATS)
         table, stream = self._table, io.StringIO()
         if format == "latex":
-            return as_paper_latex([self._paper or table], self._warnings, self._study)
+            first, rest = as_paper_latex([self._paper or table], self._warnings, self._study).split("\n", 1)
+            return f"{first}\n{ARGUMENTS}{self._arguments}\n{rest}"
         if format == "markdown":
             cells = [list(map(Cell, table.columns)), *table.sections[""]]
             rows = [[("**{}**" if mark else "{}").format(_markdown_text(text)) for text, mark in row] for row in cells]
@@ -149,6 +156,7 @@ def results_table(
         check_choice("value", value, VALUES)
     if not (outcomes := [each for each in outcomes if each.comparison.target.metric != "round"]):
         raise ConfigError("table: the runs have no metric; run them with eval_every=1")
+    arguments = json.dumps({"columns": columns, "value": value, "headings": headings}, default=list)
     value = _value_to_show(outcomes, value)
     found, setting, hidden = _columns(outcomes, columns, value)
     case = outcomes[0].case
@@ -156,7 +164,7 @@ def results_table(
     found = _renamed(found, setting, headings)
     entries = [each for column in found for each in _entries(column, value)]
     counts = sorted({each.seeds for each in entries if each.seeds})
-    rows = _rows(entries, found, value, most_seeds=max(counts, default=0))
+    rows = _rows(entries, found, most_seeds=max(counts, default=0))
     caption = _caption(outcomes, value, counts) + _legend(entries)
     if hidden:
         caption += f" The cells also differ in {', '.join(labels.get(key, key) for key in hidden)}."
@@ -164,7 +172,8 @@ def results_table(
         caption = f"{notice} {caption}"
     name = f"std-{WORDS[value].word}" if value in COSTS else "std"
     table, paper = _with_headings(PaperTable(name, caption, [], {"": rows}, setting), found, {**labels, **headings})
-    return ResultsTable(entries, table, warnings, study_name(each.comparison.groups for each in outcomes), paper)
+    study = study_name(each.comparison.groups for each in outcomes)
+    return ResultsTable(entries, table, warnings, study, paper, arguments)
 
 
 def _with_headings(
@@ -337,17 +346,14 @@ def _cell_text(outcome: Outcome, label: str, mean: float, std: float, seeds: int
     return text
 
 
-def _rows(entries: Sequence[_Entry], columns: Sequence[_Column], value: str, most_seeds: int) -> list[Sequence[Cell]]:
+def _rows(entries: Sequence[_Entry], columns: Sequence[_Column], most_seeds: int) -> list[Sequence[Cell]]:
     """Return a row for each method. A cell with fewer seeds than others has their number in parentheses."""
     cells = {}
     for method, title, _, _, seeds, cell, reached in entries:
         if 0 < seeds < most_seeds and reached in (None, seeds):
             cell = cell._replace(text=f"{cell.text} ({seeds})")
         cells[method, title] = cell
-    rows = []
-    if value in COSTS:
-        outcomes = [each.outcome for each in columns]
-        rows = _goal_rows(outcomes, value, [each if value in each.rankings else None for each in outcomes])
+    rows: list[Sequence[Cell]] = []
     for method in dict.fromkeys(each.method for each in entries):
         rows.append([Cell(with_graph_name(method)), *(cells.get((method, each.title), Cell(NONE)) for each in columns)])
     return rows

@@ -40,10 +40,15 @@ def how_diverged(run: Run) -> str | None:
 
 def late_mean(run: Run, column: str) -> float:
     """Return the mean of a metric over the evaluations in the last fifth of a run's time."""
-    is_measured = ~np.isnan(run.column(column))
-    values, times = run.column(column)[is_measured], run.column("time")[is_measured]
+    return float(run.column(column)[late_rows(run, column)].mean())
+
+
+def late_rows(run: Run, column: str) -> np.ndarray:
+    """Return the numbers of the rows that :func:`late_mean` averages."""
+    rows = np.flatnonzero(~np.isnan(run.column(column)))
+    times = run.column("time")[rows]
     # An evaluation at exactly four fifths is left out, however the product is rounded.
-    return float(values[times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1])].mean())
+    return np.compress(times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1]), rows)
 
 
 def reversed_metrics(run: Run) -> list[str]:

@@ -29,7 +29,7 @@ def untuned_line(plan: Plan) -> str | None:
     if rows := [f"{label} ({', '.join(sorted(keys))})" for label, keys in found.items() if keys]:
         return (
             f"new methods keep defaults where the base has other values: {'; '.join(rows)}. The comparison may be "
-            "unfair; add `like: LABEL` to start from a method of the base, or give these settings a value or a grid"
+            "unfair; add 'like: LABEL' to start from a method of the base, or give these settings a value or a grid"
         )
     return None
 

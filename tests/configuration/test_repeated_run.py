@@ -44,7 +44,8 @@ def run(words):
 def test_a_repetition_has_the_same_bits_and_name_and_spares_the_original():
     first = run(f"{SMALL} strategy=fedsam model=logistic partition=iid out=first overwrite=true")
     second = run(AGAIN)
-    assert second.path.parent.name == "runs" and not second.config["overwrite"]
+    assert second.path.parent.name == "runs"
+    assert not second.config["overwrite"]
     for key in ("model_sha256", "config_sha256", "choices", "strategy"):
         assert second.manifest[key] == first.manifest[key]
 

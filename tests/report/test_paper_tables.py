@@ -76,7 +76,7 @@ def test_methods_that_misses_keep_from_being_tested_are_tied(groups):
     cases = [Case(str(level), targets=[level], groups=halves) for level in (0.7, 0.75)]
     report = report_of_cases(cases)
     assert not report.reports["0.7"].rankings["time"].is_tested
-    assert [[cell[0] for cell in row[1:]] for row in report.overview.rows[1:]] == [["*", "*"], ["†", "†"]]
+    assert [[cell[0] for cell in row[1:]] for row in report.overview.rows] == [["*", "*"], ["†", "†"]]
     assert "the target accuracy" in report.overview.heading
     assert "wins 1 of 2 seeds, with 1 draw)" in report.verdict[0]
 

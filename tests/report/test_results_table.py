@@ -10,11 +10,13 @@ import subprocess
 import numpy as np
 import pandas as pd
 import pytest
-from support.written_runs import FEDAVG, FEDBUFF, write_run
+from support.written_runs import FEDAVG, FEDBUFF, made_up_run, write_run
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.report import make_report
+from fedsim.report.earlier_table import renew_table
+from fedsim.report.latex import latex_text
 from fedsim.report.making import report_of_cases
 from fedsim.runs.grouping.cases import Case
 
@@ -112,3 +114,46 @@ def test_the_command_prints_the_table_and_writes_latex_that_compiles(sweep, tmp_
         ["pdflatex", "-interaction=nonstopmode", "paper"], cwd=tmp_path, capture_output=True, check=True
     )
     assert b"Overfull" not in done.stdout
+
+
+def test_a_new_report_renews_the_unedited_files_of_a_table_with_its_arguments(sweep, tmp_path):
+    arguments = {"value": "final", "headings": {10: "Even"}}
+    make_report(sweep["run"][::3]).table(**arguments).write(tmp_path)
+    (tmp_path / "report_std.md").write_text("mine")
+    (report := make_report(sweep["run"])).write(tmp_path)
+    for format, name in (("latex", "report_std.tex"), ("csv", "report_std.csv")):
+        assert (tmp_path / name).read_text() == report.table(**arguments).text(format)
+    assert (tmp_path / "report_std.md").read_text() == "mine"
+
+
+def test_a_table_that_no_longer_fits_the_runs_is_marked_once(sweep, tmp_path):
+    make_report(sweep["run"]).table(headings={10: "Even"}).write(tmp_path)
+    for _ in range(2):
+        renew_table(tmp_path, make_report(sweep["run"][sweep["alpha"] < 10]).table)
+    counts = {each.suffix: each.read_text().count("Outdated") for each in tmp_path.glob("report_std.*")}
+    assert counts == {".tex": 1, ".md": 1}
+
+
+def test_different_targets_are_in_the_caption_and_are_no_row(sweep):
+    groups = {method: list(runs) for method, runs in sweep[sweep["alpha"] == 2].groupby("method")["run"]}
+    cases = [Case(name, targets=[level], groups=groups) for name, level in (("A", 0.8), ("B", 0.85), ("C", 0.8))]
+    report = report_of_cases(cases)
+    for table in (report.table(value="time")._table, report._paper_tables()[-1]):
+        assert "validation accuracy 0.8 (A; C) or 0.85 (B)" in table.caption
+        assert [row[0].text for row in table.sections[""]] == list(METHODS)
+
+
+@pytest.mark.parametrize(("stopped", "last", "count"), [("rounds", 61, 1), ("rounds", 60, 0), ("time_limit", 61, 0)])
+def test_a_note_names_the_different_rounds_of_the_last_fifth(stopped, last, count):
+    def runs(rounds):
+        stored = {"config": {"rounds": 60}, "summary": {"stopped": stopped}}
+        return [made_up_run(**stored, accuracy=[0.1, 0.5, 0.6], round=rounds, time=list(map(float, rounds)))]
+
+    report = make_report({"A": runs([0, 50, 60]), "B": runs([0, 50 if last == 60 else 40, last])})
+    assert ["rounds 50 to 60 for A; round 61 for B." in each for each in report.remarks] == [True] * count
+
+
+def test_powers_indices_and_arrows_keep_their_meaning():
+    assert latex_text("10⁻⁴ x₁↓ 1½") == (
+        r"10\textsuperscript{$-$}\textsuperscript{4} x\textsubscript{1}$\downarrow$ 1$\frac{1}{2}$"
+    )
