@@ -7,6 +7,7 @@ repeat a run, because one of them may be a timestamp.
 from __future__ import annotations
 
 import contextlib
+import os
 import reprlib
 import sys
 from collections.abc import Iterator, Mapping
@@ -17,10 +18,11 @@ import numpy as np
 
 from fedsim.core.import_record import TEXTS
 from fedsim.core.introspection import is_fedsim, is_users
-from fedsim.core.snapshot import current_snapshot, imported_text
+from fedsim.core.snapshot import imported_text
 from fedsim.pool.transport import user_modules
 from fedsim.problems.torch_modules.references import parts_of
 from fedsim.runs.loading import print_warning
+from fedsim.runs.provenance.code.stale_modules import imported_paths
 from fedsim.runs.provenance.named_files import values_sha256
 
 __all__: list[str] = []
@@ -92,9 +94,9 @@ def naming_assignments() -> Iterator[None]:
     try:
         yield
     finally:
-        snapshot, clauses = current_snapshot(), []
-        for path in list(TEXTS):
-            if snapshot and path in snapshot.files and (left := _present(path)):
+        clauses = []
+        for path in sorted(map(os.path.abspath, imported_paths())):
+            if left := _present(path):
                 _after_call[path] = left
                 for key, (before, now) in assigned.get(path, {}).items():
                     left.numbers[key] = before  # so that later calls warn, too

@@ -54,6 +54,7 @@ def _stale_text(path: str, consequence: str) -> str:
 def warn_of_stale_modules(modules: Iterable[str]) -> None:
     """Warn of each file of these modules that the program has in another version than the runs of a sweep import."""
     for path in sorted({str(path) for each in modules for path in files_of_module(each).values()}):
+        imported_paths().add(path)
         if _is_stale(path, read_source(path)):
             print_warning(_stale_text(path, "the runs use the present file"))
 
@@ -98,6 +99,7 @@ class _Reimports:
 
     def __init__(self) -> None:
         self.hidden: dict[str, ModuleType] = {}
+        self.imported: set[str] = set()
         self._checked: set[str] = set()
         self._stale: set[str] = set()
         """Paths, which stay here after the command has imported them again."""
@@ -109,6 +111,7 @@ class _Reimports:
             return
         self._checked.add(module)
         paths = set(map(str, files.values()))
+        self.imported |= paths
         self._stale |= {path for path in paths if _is_stale(path, read_source(path))}
         if not paths & self._stale:
             return
@@ -137,6 +140,11 @@ def one_version(is_one_run: bool = False) -> Iterator[None]:
         _REIMPORTS.reset(token)
         sys.modules.update(reimports.hidden)
         TEXTS.update({path: each for path, each in texts.items() if each[0] in reimports.hidden})
+
+
+def imported_paths() -> set[str]:
+    """Within :func:`one_version`, return the user's files that the classes and functions of the command import."""
+    return (_REIMPORTS.get() or _Reimports()).imported
 
 
 def renew_if_stale(module: str) -> None:
