@@ -35,6 +35,9 @@ BROADCAST, IGNORED_CLASS, UNPADDED = "broadcast_function", "ignored_class", "unp
 LOST_PAIRS, SWAPPED_ADAPTER = "lost_pairs", "swapped_adapter"
 """Keys of the manifest of a run in which release 0.10.0 has given the user's loss or metric the wrong tensors."""
 
+TRIED_STATISTICS, SLICED_MASK, EQUAL_GRAPHS = "tried_statistics", "sliced_mask", "equal_graphs"
+"""Keys of the manifest of a run that an earlier release has begun with wrong statistics, metrics of masks, or FLOPs."""
+
 HIDDEN_SCHEDULE = "hidden_schedule"
 """Key of the manifest of a run in which release 0.9.0 has called the wrong base class of a schedule."""
 

@@ -100,6 +100,11 @@ def _copy(tensor: Tensor) -> Tensor:
     return device_copies.mirrored(torch.clone, tensor)
 
 
+def plain(tensor: Tensor) -> Tensor:
+    """Return a tensor without its subclass, such as MONAI's, which all results of it would inherit."""
+    return tensor if type(tensor) is Tensor else tensor.as_subclass(Tensor)
+
+
 def tensors_in(value: Any) -> Iterator[Tensor]:
     """The tensors in a value, also those within :class:`Inputs`, mappings, lists and tuples."""
     if isinstance(value, Tensor):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any
 
-from torch.utils.data import ConcatDataset, Dataset
+from torch.utils.data import ConcatDataset, Dataset, StackDataset
 
 from fedsim.core.errors import ConfigError
 from fedsim.data.arrays import as_array
@@ -51,6 +51,25 @@ def joined(where: str, parts: Any) -> tuple[ClientSets, dict[Any, range]]:
         raise ConfigError(f"{where} has no examples")
     ranges = (range(*each) for each in pairwise([0, *whole.cumulative_sizes]))
     return whole, dict(zip(by_client, ranges, strict=True))
+
+
+def joined_items(where: str, items: Any, clients: Any) -> tuple[Any, Any]:
+    """As :func:`joined` if ``items`` has a data set for each client; otherwise return both arguments."""
+    if isinstance(items, Mapping) and "train" not in items:
+        if clients is not None:
+            raise ConfigError(f"{where} is a mapping of clients, so other clients have no effect; leave them out")
+        return joined(where, {key: _unconverted(each) for key, each in items.items()})
+    is_list = clients is None and isinstance(items, list) and items
+    if is_list and all(isinstance(each, Dataset) or hasattr(each, "column_names") for each in items):  # Hugging Face
+        return joined(where, items)
+    return items, clients
+
+
+def _unconverted(part: Any) -> Any:
+    """Return an array, or a pair of them, as a data set of their rows."""
+    if _is_pair(part) and len(part[0]) == len(part[1]):
+        return StackDataset(*part)
+    return ConcatDataset([part]) if getattr(part, "ndim", 0) else part
 
 
 def joined_test(where: str, test: Any) -> tuple[Any, dict[Any, range] | None]:

@@ -30,7 +30,7 @@ from fedsim.data.assignment import (
 )
 from fedsim.data.augmentation import check_augment
 from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
-from fedsim.data.client_sets import has_data_sets, joined, joined_test, suggesting_clients
+from fedsim.data.client_sets import has_data_sets, joined, joined_items, joined_test, suggesting_clients
 from fedsim.data.encoding import EARLIER, SCALINGS, Encoding, fit_and_scale, shaped_inputs
 from fedsim.data.examples import Collate, Examples, as_features, hashable
 from fedsim.data.findings import Findings
@@ -418,8 +418,8 @@ class Dataset:
         """Create a lazy data set for a :class:`fedsim.StepProblem`. Its items are not converted, and need no labels.
 
         Args:
-            train: items for training: an object with ``len()`` and an item at each position. Or a list with one data
-                set of torch for each client.
+            train: items for training: an object with ``len()`` and an item at each position. Or a mapping from
+                clients to such objects, or a list with one data set of torch or Hugging Face for each client.
             test: items for testing, in the same forms; None splits off a fifth.
             collate: makes a batch of a list of items; None for the default of torch's ``DataLoader``.
             labels: the class of each item of ``train``, for partitions such as ``Dirichlet``.
@@ -428,10 +428,8 @@ class Dataset:
             fingerprint: a text that changes whenever the items change. It saves reading all items for their hash.
             name: name of the data in error messages.
         """
-        if clients is None and isinstance(train, list) and has_data_sets(train):
-            train, clients = joined(f"{name}: train", train)
-        if test_clients is None and isinstance(test, list) and has_data_sets(test):
-            test, test_clients = joined(f"{name}: test", test)
+        train, clients = joined_items(f"{name}: train", train, clients)
+        test, test_clients = joined_items(f"{name}: test", test, test_clients)
         return cls(**item_fields(name, train, test, collate, labels, clients, test_clients, fingerprint))
 
     def with_scaling(self, mean: Any, std: Any) -> Dataset:

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, default_collate
 from typing_extensions import override
 
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import seeded
 from fedsim.data.assignment import check_test_clients
 from fedsim.data.batches import Inputs, moved
@@ -28,7 +28,15 @@ class Items(Examples):
 
     @override
     def joined(self, items: list[Any]) -> tuple[Inputs, Any]:
-        return Inputs(((self.collate or default_collate)(items),)), torch.zeros(len(items))
+        try:
+            batch = (self.collate or default_collate)(items)
+        except Exception as error:  # user code may raise anything
+            reason = error_text(error).partition("\n")[0]
+            text = f"its items cannot be collated ({type(error).__name__}: {reason}); give a suitable collate"
+            if len(items) > 1:
+                text += ", or if they differ in size, set problem.eval_batch_size=1 (for training, local.batch_size=1)"
+            raise ConfigError(text) from error
+        return Inputs((batch,)), torch.zeros(len(items))
 
     @override
     def _read(self, rows: Tensor, seed: int) -> tuple[Any, Tensor]:

@@ -34,6 +34,7 @@ ADDED = {
     "model.stem": AddedSetting("0.6.0", "cifar"),
     "partition.seed": AddedSetting("0.6.0", None),
     "problem.channels_last": AddedSetting("0.6.0", False),
+    "problem.eval_batch_size": AddedSetting("0.11.0", None),
     "problem.evaluate_train": AddedSetting("0.9.0", ANY),
     "schedule.milestones": AddedSetting("0.6.0", None),
     "schedule.warmup": AddedSetting("0.9.0", 0),

@@ -13,7 +13,10 @@ from fedsim.legacy.migrations import UNHASHED_DEFAULTS, UNHASHED_SETTINGS
 _OF_CYCLIC = (("slot", None), ("groups", None))
 """Other classes have always had settings with these names."""
 
-UNSET = (("warmup", 0), ("slow_classes", None), ("evaluate_train", False), ("schedule_server_lr", False), *_OF_CYCLIC)
+UNSET = (
+    ("warmup", 0), ("slow_classes", None), ("evaluate_train", False), ("schedule_server_lr", False),
+    ("eval_batch_size", None), *_OF_CYCLIC,
+)  # fmt: skip
 """The settings that 0.8.0 lacks, with their defaults."""
 
 

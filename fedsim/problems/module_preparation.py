@@ -35,6 +35,7 @@ from fedsim.problems.torch_modules.causality import check_targets_unseen, withou
 from fedsim.problems.torch_modules.frozen import train_below_adapters
 from fedsim.problems.torch_modules.module_checks import (
     SideEffects,
+    buffer_values,
     changed_tensors,
     check_module,
     check_output_is_used,
@@ -78,6 +79,8 @@ class PreparedModule(NamedTuple):
     """What the outputs stand for, if the loss is the user's."""
     limit: BatchLimit
     cost: ForwardCost
+    restored_buffers: bool
+    """Whether the trials in evaluation mode had changed running statistics, as a step does that calls ``train()``."""
 
 
 class TriedModule(NamedTuple):
@@ -146,7 +149,7 @@ def prepare_module(
         module = without_hub_kernels(build_module(problem, data))
         if problem._trains_below_adapters:
             train_below_adapters(module)
-        dtype, weights = floating_dtype(module), trained_values(module)
+        dtype, weights, buffers = floating_dtype(module), trained_values(module), buffer_values(module)
         train_x, test_x = inputs_for(module, data)
         try:
             tried = attempt(module, train_x, test_x)
@@ -154,12 +157,15 @@ def prepare_module(
             _RETURNED_MODULES.discard(module)  # it is not trained, and may be tried with other inputs
             raise
     call, (examples, targets) = tried.call, tried.batch
+    # Lazy layers have made their buffers in the meantime.
+    buffers = {name: buffers.get(name, module.get_buffer(name).clone()) for name in tried.effects.changed_buffers}
     limit, returns_outputs = try_evaluation(module, call, examples, targets)
     if returns_outputs and call.output is not None:
         check_output_is_used(module, call, examples, targets)
         returns_outputs = False
     cost = forward_cost(module, call, examples, targets)
-    is_initialised = _keeps_first_change(module, weights, tried.check)
+    is_initialised = _keeps_first_change(module, weights, tried)
+    restored_buffers = _restores_statistics(module, buffers, tried)
     del weights
     if problem.compile and data.is_lazy:
         raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
@@ -171,7 +177,7 @@ def prepare_module(
     flat = FlatModule(module, problem.precision, problem.compile, tried.loss, tried.effects.changed_buffers, call)
     return PreparedModule(
         flat, train_x, test_x, flat.batch(examples, targets), tried.effects.draws, tried.has_outputs, returns_outputs,
-        is_initialised, tried.predictions, limit, cost,
+        is_initialised, tried.predictions, limit, cost, restored_buffers,
     )  # fmt: skip
 
 
@@ -230,20 +236,35 @@ def _has_outputs(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
         return call(module, inputs, targets).outputs is not None
 
 
-def _keeps_first_change(module: nn.Module, weights: dict[str, Tensor], check: Callable[[], object]) -> bool:
+def _keeps_first_change(module: nn.Module, weights: dict[str, Tensor], tried: TriedModule) -> bool:
     """Undo what the trials have done to the ``weights``, unless they do it only once; return whether a change stays.
 
     Such a change is a limit, or an initialisation from data.
     """
     if not changed_tensors(module, weights):
         return False
-    tried = trained_values(module)
+    before = trained_values(module)
     with torch_seeded(0):
-        check()
-    if not changed_tensors(module, tried):
+        tried.check()
+    with evaluation_mode(module):
+        tried.call(module, *tried.batch)
+    if not changed_tensors(module, before):
         return True
     restore_values(module, weights)
     return False
+
+
+def _restores_statistics(module: nn.Module, buffers: dict[str, Tensor], tried: TriedModule) -> bool:
+    """Restore the ``buffers`` of the layers in which every evaluation changes one; return whether there are any."""
+    if not changed_tensors(module, buffers):
+        return False
+    before, weights = buffer_values(module), trained_values(module)
+    with evaluation_mode(module):
+        tried.call(module, *tried.batch)
+    layers = {name.rpartition(".")[0] for name in changed_tensors(module, before)}  # others were initialised from data
+    initial = {name: each for name, each in buffers.items() if name.rpartition(".")[0] in layers}
+    restore_values(module, weights | before | initial)
+    return bool(initial)
 
 
 def setting_against_layers(problem: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -14,10 +15,12 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from typing_extensions import override
 
-from fedsim.core.checks import without_omegaconf
+from fedsim.core.arguments import store_setting, stored_setting
+from fedsim.core.checks import check_optional_int, without_omegaconf
 from fedsim.core.directions import check_better
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness, seeded
+from fedsim.data.batches import tensors_in
 from fedsim.data.dataset import Dataset
 from fedsim.data.items import Items
 from fedsim.data.loading import as_items
@@ -25,6 +28,7 @@ from fedsim.data.partitions import Partition
 from fedsim.data.target_kinds import TARGET_KINDS
 from fedsim.problems.base import ModelMetric, Poison
 from fedsim.problems.data_use import has_own_model
+from fedsim.problems.evaluating.evaluation_batches import BatchLimit, ChosenSize
 from fedsim.problems.evaluating.example_sets import example_set
 from fedsim.problems.evaluating.step_metrics import NamedMetric, StepEvaluator, numbers_of, step_measures
 from fedsim.problems.form_choice import FormChoice
@@ -55,15 +59,20 @@ class StepProblem(Supervised):
             The step gets their items as a ``DataLoader`` collates them. From any other source or ``Dataset``, it gets
             the converted ``[inputs, labels]``. Default: the embedded images.
         step: a function of the model and a batch, for training and evaluation. It returns the mean loss, or a mapping
-            with ``loss``, further numbers to record, and for ``metrics`` the tensors ``outputs`` and ``targets``.
+            with ``loss``, further numbers to record, and for ``metrics`` ``outputs`` and ``targets``: tensors or lists.
         metrics: functions or names of metrics, which are computed from all ``outputs`` and ``targets``, or names of
             the step's numbers. The run key ``target`` refers to the first, and without any to the loss.
         targets: kind of the labels in a file, such as ``numbers``. Default: ``classes``.
+        eval_batch_size: number of items in a batch of an evaluation, such as 1 for scans of different sizes. Default:
+            up to 64 items or 500 converted examples, and 1 with ``local.batch_size=1``.
     """
 
     allowed_targets = tuple(TARGET_KINDS)
     _fedsim_takes_items = True
     _fedsim_evaluator = StepEvaluator
+    _fedsim_eval_batch_size: int | None = None
+    _fedsim_keeps_channel = False
+    """Whether :meth:`NamedMetric.needs_channel` holds, which release 0.10.0 got wrong."""
 
     def __init__(
         self,
@@ -83,6 +92,7 @@ class StepProblem(Supervised):
         monitor: str = "shared",
         micro_batch: int | None = None,
         evaluate_train: bool = False,
+        eval_batch_size: int | None = None,
     ) -> None:
         if not callable(step) or isinstance(step, type):
             raise ConfigError(f"step={step}: must be a function of model and batch; in yaml, {{_target_: FILE.NAME}}")
@@ -98,6 +108,7 @@ class StepProblem(Supervised):
             evaluate_train=evaluate_train,
         )  # fmt: skip
         self.metrics = metrics
+        store_setting(self, "eval_batch_size", check_optional_int("eval_batch_size", eval_batch_size, minimum=1))
         if targets is not None and isinstance(getattr(self.data, "train_x", None), Items):
             raise ConfigError(f"targets={targets}: has no effect, the step gets the items as they are; leave it out")
 
@@ -125,18 +136,27 @@ class StepProblem(Supervised):
         )
         call = StepCall(step=self.step, to_labels=to_labels)
         rows = torch.linspace(0, len(train_x) - 1, 1 if self._fedsim_trains_singly else min(4, len(train_x))).long()
-        inputs, targets = example_set(train_x, data.train_y).read(rows)
-        batch = Batch(inputs, targets, call, loss, dtype)
+        examples = example_set(train_x, data.train_y)
+        batch = evaluated = Batch(*examples.read(rows), call, loss, dtype)
+        if size := stored_setting(self, "eval_batch_size"):
+            evaluated = Batch(*examples.read(rows[:size]), call, loss, dtype)
 
-        numbers = _try_step(module, batch, call)
-        check = partial(check_module, module, inputs, None, replace(call, has_outputs=False), targets, are_rows=False)
+        outputs, numbers = _try_step(module, batch, evaluated, call)
+        of_loss = replace(call, has_outputs=False)
+        check = partial(check_module, module, batch.inputs, None, of_loss, batch.targets, False, evaluates=False)
         effects = check()._replace(draws=True)  # a step may draw on a branch that the trial has not taken
         functions, has_probabilities = _as_functions(self.metrics), False
-        if any(isinstance(each, NamedMetric) and each.is_of_classes for each in functions.values()):
-            has_probabilities = _stays_in_unit_range(module, batch, call)
+        if named := [each for each in functions.values() if isinstance(each, NamedMetric) and each.is_of_classes]:
+            self._fedsim_keeps_channel = any(each.needs_channel(outputs) for each in named if each.name not in numbers)
+            has_probabilities = _stays_in_unit_range(module, evaluated, call)
             forms.remarks.append(f"the step's outputs are read as {'probabilities' if has_probabilities else 'logits'}")
         self._metrics = step_measures(metrics_of(functions), numbers, has_probabilities)
-        return TriedModule(call, (inputs, targets), loss, effects, check)
+        return TriedModule(call, (evaluated.inputs, evaluated.targets), loss, effects, check)
+
+    @override
+    def _fedsim_batch_limit(self) -> BatchLimit:
+        size = stored_setting(self, "eval_batch_size")
+        return ChosenSize(size, sys.maxsize) if size else super()._fedsim_batch_limit()
 
     @override
     def _fedsim_needs_single_examples(self) -> bool:
@@ -193,9 +213,9 @@ def _as_functions(metrics: Any) -> Any:
     return {column: NamedMetric(each) if isinstance(each, str) else each for column, each in metrics.items()}
 
 
-def _try_step(module: nn.Module, batch: Batch, call: StepCall) -> dict[str, float]:
-    """Try a step in training and in evaluation, without a trace in the module, and return its numbers."""
-    setting = f"problem.step={measure_name(call.step)}"
+def _try_step(module: nn.Module, batch: Batch, evaluated: Batch, call: StepCall) -> tuple[Any, dict[str, float]]:
+    """Try a step in training and in evaluation, without a trace in the module, and return its outputs and numbers."""
+    setting, is_evaluating = f"problem.step={measure_name(call.step)}", False
     with restoring(module, call.step), seeded(0):
         try:
             with torch.enable_grad():
@@ -203,19 +223,27 @@ def _try_step(module: nn.Module, batch: Batch, call: StepCall) -> dict[str, floa
                     torch.autograd.backward(loss)
             is_trained = any(each.grad is not None for each in module.parameters())
             with evaluation_mode(module):
-                numbers = numbers_of(batch.forward(module).returned)
+                batch, is_evaluating = evaluated, True
+                result = batch.forward(module).returned
+            is_evaluating = False
+            numbers = numbers_of(result)
         except Exception as error:  # user code may raise anything
             reject_named_gpu(lambda: batch.forward(module), f"{setting}: it", "x")
             reason = error_text(error).partition("\n")[0]
             text = f"{setting}: fails for a batch of {len(batch)} ({type(error).__name__}: {reason})"
-            if call.to_labels is not None:
+            if is_evaluating:
+                text += (
+                    ", but only in evaluation mode, without gradients; if the model returns its losses only in "
+                    "training mode, as detectors do, call model.train() in the step"
+                )
+            elif call.to_labels is not None:
                 text += "; it gets converted inputs and labels, and from Dataset.from_items the items as they are"
             raise ConfigError(text) from error
     if not is_trained:
         raise ConfigError(
             f"{setting}: its loss has no gradient for the model; compute it from the step's first argument"
         )
-    return numbers
+    return result.outputs, numbers
 
 
 def _stays_in_unit_range(module: nn.Module, batch: Batch, call: StepCall) -> bool:
@@ -223,8 +251,7 @@ def _stays_in_unit_range(module: nn.Module, batch: Batch, call: StepCall) -> boo
     with restoring(module, call.step), evaluation_mode(module):
         for _ in range(SIGN_TRIALS):
             with suppress(Exception):  # the step may need a weight to be positive
-                outputs = batch.outputs(module)
-                if outputs.min() < 0 or outputs.max() > 1:
+                if any(each.min() < 0 or each.max() > 1 for each in tensors_in(batch.forward(module).outputs)):
                     return False
             for each in module.parameters():
                 if each.requires_grad:

@@ -40,7 +40,7 @@ RANDOMNESS = "fedsim.core.randomness.Randomness"
 ONLY_IN_RECORDS = {
     "partition.seed": None, "schedule.milestones": None, "topology.rows": None, "model.stem": "cifar",
     "problem.channels_last": False, "topology.directed": False, "schedule.warmup": 0, "compute.slow_classes": None,
-    "problem.evaluate_train": False, "strategy.schedule_server_lr": False,
+    "problem.evaluate_train": False, "strategy.schedule_server_lr": False, "problem.eval_batch_size": None,
 }  # fmt: skip
 """The settings since 0.6.0 that a configuration from Python may lack, with the behaviour of earlier releases."""
 

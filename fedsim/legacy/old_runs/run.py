@@ -15,15 +15,21 @@ from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.special_cases import (
     BROADCAST,
+    EQUAL_GRAPHS,
     HIDDEN_SCHEDULE,
     IGNORED_CLASS,
     LOST_PAIRS,
     MISREAD_GRAPH,
+    SLICED_MASK,
     SWAPPED_ADAPTER,
+    TRIED_STATISTICS,
     UNPADDED,
 )
+from fedsim.data.batches import tensors_in
 from fedsim.devices.edges import EdgeFile
 from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip, schedules
+from fedsim.problems.flops.counter import FlopCounter
+from fedsim.problems.flops.lengths import held_tensors, source
 from fedsim.problems.scoring.metrics import is_of_sklearn
 from fedsim.problems.supervised import Supervised
 from fedsim.runs import Run
@@ -42,6 +48,7 @@ class OldRun:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._accountant: Accountant | None = None
+        self._has_new_flops = False
 
     def is_before(self, *release: int) -> bool:
         """Return whether the run is known to have begun before a release."""
@@ -51,6 +58,9 @@ class OldRun:
         """Give a simulation the rules for virtual time that the run began with."""
         if self.is_before(0, 4):
             clock.prepare_clock(sim, self._run)
+        elif self.is_before(0, 11) and _missed_graph_sizes(self._run, sim.problem):
+            self._has_new_flops = True
+            prepare_flops(sim)
         else:
             prepare_flops(sim, self._run.path)
 
@@ -82,6 +92,13 @@ class OldRun:
             entries[MISREAD_GRAPH] = True
         if self.is_before(0, 10):
             entries |= dict.fromkeys(_corrected_measures(sim.problem), True)
+        if self.is_before(0, 11):
+            cases = {
+                TRIED_STATISTICS: getattr(sim.problem, "_fedsim_restored_buffers", False),
+                SLICED_MASK: getattr(sim.problem, "_fedsim_keeps_channel", False),
+                EQUAL_GRAPHS: self._has_new_flops or EQUAL_GRAPHS in self._run.manifest,
+            }
+            entries |= {case: True for case, applies in cases.items() if applies}
         was_saved_by_0_9 = str(self._run.manifest.get("fedsim")).startswith("0.9.")
         if HIDDEN_SCHEDULE in self._run.manifest or (was_saved_by_0_9 and schedules.had_hidden_schedule(sim)):
             entries[HIDDEN_SCHEDULE] = True
@@ -118,6 +135,16 @@ def _misread_graph(run: Run, sim: Simulation) -> bool:
     if not (isinstance(file, EdgeFile) and file._fedsim_percent_lines):
         return False
     return bool(run.manifest.get("traces", {}).get(type(file).__name__, file.sha256) != file.sha256)
+
+
+def _missed_graph_sizes(run: Run, problem: object) -> bool:
+    """Return whether a run's FLOPs were counted without the tensors within objects, although their sizes matter."""
+    if "pass_flops" not in run.manifest or EQUAL_GRAPHS in run.manifest or not isinstance(problem, Supervised):
+        return False
+    examples, rows = source(problem)
+    batch = examples.read(rows[:1])
+    has_objects = len(list(held_tensors(batch))) > len(list(tensors_in(batch)))
+    return has_objects and len(FlopCounter(problem).lengths.polynomial) > 1
 
 
 def _absent_from_graphs(sim: Simulation) -> list[str]:

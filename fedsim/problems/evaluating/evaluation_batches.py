@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from fedsim.core.randomness import seeded
 from fedsim.data.batches import Inputs, tensors_in
@@ -40,6 +41,18 @@ class BatchLimit(NamedTuple):
     examples: int
     numbers: int
     """Number of items in all tensors of the inputs, for examples of different lengths."""
+
+    def read_at_once(self) -> int:
+        """Return the number of lazy examples in a batch."""
+        return min(self.examples, READ_AT_ONCE)
+
+
+class ChosenSize(BatchLimit):
+    """The size of a batch that the user has set."""
+
+    @override
+    def read_at_once(self) -> int:
+        return self.examples
 
 
 def try_evaluation(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> tuple[BatchLimit, bool]:
@@ -88,7 +101,7 @@ def batch_rows(examples: Examples, limit: BatchLimit, may_sort: bool) -> list[Te
     examples keep their order, because a user's module may compute with its padding.
     """
     if not (may_sort and isinstance(examples.collate, Tokenize)):
-        return list(torch.split(torch.arange(len(examples)), min(limit.examples, READ_AT_ONCE)))
+        return list(torch.split(torch.arange(len(examples)), limit.read_at_once()))
     if examples not in _ORDERS:
         with seeded(0), examples.naming_errors():
             parts = np.array_split(examples.rows, -(-len(examples) // READ_AT_ONCE))
@@ -103,7 +116,7 @@ def read_batches(
     read: Callable[[Tensor], tuple[Any, Tensor]], rows: Tensor, limit: BatchLimit
 ) -> Iterator[tuple[Any, Tensor]]:
     """Read lazy examples in their order. A batch is divided if its examples are longer than those of ``limit``."""
-    for part in torch.split(rows, min(limit.examples, READ_AT_ONCE)):
+    for part in torch.split(rows, limit.read_at_once()):
         batch = read(part)
         if len(part) > 1 and (numbers := _numbers(batch[0])) > limit.numbers:
             del batch

@@ -18,7 +18,7 @@ from fedsim.core.directions import TRAIN_SET
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.gpu_errors import is_gpu_full, needing_memory
 from fedsim.core.randomness import has_drawn
-from fedsim.data.batches import moved
+from fedsim.data.batches import moved, plain
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit
 from fedsim.problems.evaluating.evaluator import (
     Assistance,
@@ -68,7 +68,7 @@ def load_model(flat: FlatModule, sharing: Sharing | None, x: Tensor) -> nn.Modul
 
 
 def within_memory(compute: Callable[[Batching], _Result], batching: Batching) -> _Result:
-    """Return ``compute(batching)``, with smaller batches if a GPU is full. No setting chooses their size."""
+    """Return ``compute(batching)``, with smaller batches if a GPU is full."""
     while True:
         try:
             return compute(batching)
@@ -161,6 +161,7 @@ class Evaluator:
         device = flat.values.device
         with evaluation_mode(flat.module), self.assistance.flags.applied(device), needing_memory(device, "evaluation"):
             yield
+        flat.reset_counters()  # a step may call train()
 
     @contextmanager
     def evaluating(self, x: Tensor) -> Iterator[Forwards]:
@@ -291,7 +292,7 @@ class Evaluator:
             ]
 
         with self._loaded(x):
-            return torch.cat(within_memory(losses, batching)).to(x.device)
+            return torch.cat([plain(each) for each in within_memory(losses, batching)]).to(x.device)
 
     def try_metrics(self, metrics: Mapping[str, Measure], choose: ChooseForm) -> TriedMetrics:
         """Compute the user's among some metrics for test examples from all parts of the set.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import starmap
 from typing import Any
 
@@ -15,14 +15,18 @@ from typing_extensions import override
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.data.batches import map_tensors, plain
 from fedsim.data.labels import IGNORED
+from fedsim.problems.evaluating.evaluation_batches import ChosenSize
+from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import ChooseForm, Evaluator, Forwards, TriedMetrics
 from fedsim.problems.scoring.entities import ENTITY_F1
 from fedsim.problems.scoring.given_form import GivenForm
-from fedsim.problems.scoring.measures import Measure
+from fedsim.problems.scoring.measures import Measure, joined
 from fedsim.problems.scoring.metric_values import as_numbers, values_by_column
 from fedsim.problems.scoring.metrics import METRICS
 from fedsim.problems.scoring.predictions import Predictions
+from fedsim.problems.scoring.predictors import choices_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.step_call import StepResult
 
@@ -32,9 +36,17 @@ TOTAL = "loss_total"
 """The loss once more, before the step's other numbers if there are no ``metrics``. Reports and studies follow the first
 column after ``loss``, which would otherwise be one of its terms."""
 
+OVERLAPS = ("dice", "iou")
+
 
 class StepEvaluator(Evaluator):
     """Its measures get a :class:`StepResult` in place of outputs."""
+
+    @cached_property
+    @override
+    def batching(self) -> Batching:
+        usual = super().batching
+        return usual._replace(size=self.limit.examples) if isinstance(self.limit, ChosenSize) else usual
 
     @override
     def _forwards(self) -> Forwards:
@@ -66,24 +78,52 @@ class NamedMetric:
         """Whether the name is that of a metric of classes or labels."""
         return self.name in METRICS and "classes" in METRICS[self.name].target_kinds
 
-    def __call__(self, outputs: Tensor, targets: Tensor) -> Any:
-        """Return the value for all examples."""
-        metric = METRICS[self.name]
+    def __call__(self, outputs: Any, targets: Any) -> Any:
+        """Return the value for all examples, given what was :meth:`kept` of them."""
+        metric: Any = METRICS[self.name]
+        if isinstance(outputs, list):
+            return metric.finish(*joined(outputs), kind=targets[0])
+        value = metric(*self._converted(outputs, targets))
+        return value.double().mean() if metric.by_example and self.is_of_classes else value
+
+    def kept(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Return what is needed of a batch. Scans are large and differ in size, so overlaps keep counts and kinds."""
+        outputs, targets = map_tensors((outputs, targets), plain)
+        if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
+            are_masks = outputs.ndim > 3 or (outputs.ndim == 3 and outputs.numel() == targets.numel())
+            if not (are_masks and self.name in OVERLAPS):
+                return outputs, targets
+            pairs = [self._converted(outputs, targets)]
+        elif self.name in OVERLAPS:
+            pairs = [self._converted(output[None], mask[None]) for output, mask in zip(outputs, targets, strict=True)]
+        else:
+            raise ConfigError("needs tensors as 'outputs' and 'targets'; lists are for dice, iou and your own metrics")
+        count: Any = METRICS[self.name].summary
+        return list(starmap(count, pairs)), [choices_of(None, masks) for _, masks in pairs]
+
+    def needs_channel(self, outputs: Any) -> bool:
+        """Return whether outputs are one mask whose slices or positions would pass for labels without its channel."""
+        if not (self.is_of_classes and isinstance(outputs, Tensor) and outputs.shape[1:2] == (1,)):
+            return False
+        return outputs.ndim == 5 or (outputs.ndim == 3 and self.name in OVERLAPS)
+
+    def _converted(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         if not outputs.is_floating_point():
             raise ConfigError("needs logits, probabilities or predicted numbers as outputs, not classes")
         if not self.is_of_classes:
-            return metric(outputs.reshape(len(outputs), -1), targets.reshape(len(targets), -1))
+            return outputs.reshape(len(outputs), -1), targets.reshape(len(targets), -1)
         if not targets.long().to(targets).equal(targets):
             raise ConfigError("needs classes as targets, not fractions")
         if targets.ndim > 1:
             targets = targets.squeeze(1)
         convert = self._of_yes_or_no if outputs.numel() == targets.numel() else self._of_classes
-        value = metric(*convert(outputs, targets.long()))
-        return value.double().mean() if metric.by_example else value
+        return convert(outputs, targets.long())
 
     def _of_yes_or_no(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         if targets.min() < 0 or targets.max() > 1:
             raise ConfigError("needs targets of 0 and 1 for outputs of the same shape")
+        if self.needs_channel(outputs):
+            targets = targets.reshape(outputs.shape)
         if targets.ndim > 1:
             targets = targets.bool()
         return Predictions("probability" if self.has_probabilities else "logit").logits(outputs, targets), targets
@@ -101,8 +141,9 @@ class NamedMetric:
 
 def _unchanged(_: str, metric: Measure, outputs: Tensor, targets: Tensor, __: bool) -> Measure:
     """Return a metric as it is, because the step has chosen its tensors. Warn if they may be misread."""
-    is_one_hot = targets.squeeze(-1).ndim == 2 and targets.shape == outputs.shape and bool((targets.sum(1) == 1).all())
-    if is_one_hot and isinstance(metric.function, NamedMetric) and metric.function.is_of_classes:
+    if not (isinstance(metric.function, NamedMetric) and metric.function.is_of_classes and isinstance(targets, Tensor)):
+        return metric
+    if targets.squeeze(-1).ndim == 2 and targets.shape == outputs.shape and (targets.sum(1) == 1).all():
         warn_once("problem.metrics: one-hot targets count as several labels; for classes, return targets.argmax(1)")
     return metric
 
@@ -126,10 +167,25 @@ class _OfOutputs(Measure):
 
     @override
     def pieces(self, outputs: Any, targets: Tensor, lengths: list[int]) -> list[Any]:
-        pair = outputs.outputs, outputs.targets
-        if not all(isinstance(each, Tensor) for each in pair):
-            raise ConfigError("needs the tensors 'outputs' and 'targets' in the mapping that problem.step returns")
-        return [tuple(each.detach().cpu().reshape(each.shape or 1) for each in pair)]  # a batch belongs to one group
+        pair = _rows(outputs.outputs, len(targets)), _rows(outputs.targets, len(targets))
+        if isinstance(self.function, NamedMetric):
+            pair = self.function.kept(*pair)
+        return [pair]  # a batch belongs to one group
+
+    @override
+    def precisely(self, outputs: Any, targets: Any) -> Any:
+        if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
+            return super().precisely(outputs, targets)
+        return self.function(targets, outputs) if self.labels_first else self.function(outputs, targets)
+
+
+def _rows(value: Any, items: int) -> Any:
+    """Return the outputs or targets of a step for so many items, as a tensor or a list in main memory."""
+    if isinstance(value, Tensor):
+        return value.detach().cpu().reshape(value.shape or 1)
+    if isinstance(value, list) or (isinstance(value, tuple) and len(value) == items):  # as from zip(*items)
+        return map_tensors(list(value), lambda each: each.detach().to("cpu", copy=True))
+    raise ConfigError("needs the tensors 'outputs' and 'targets', or lists, in the mapping that problem.step returns")
 
 
 def numbers_of(result: StepResult) -> dict[str, float]:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.core.introspection import attributes_of, is_users
 from fedsim.core.randomness import Randomness
-from fedsim.data.batches import tensors_in
+from fedsim.data.batches import Inputs, plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
 from fedsim.problems.supervised import Supervised
@@ -94,7 +96,23 @@ def _quantiles(lengths: NDArray[np.int64], shares: Sequence[float]) -> list[int]
 
 def _tensors(examples: ExampleSet, row: int) -> list[Tensor]:
     """Return the inputs and the target of an example. Alone, a lazy example gets no padding."""
-    return list(tensors_in(examples.read(torch.tensor([row]))))
+    return list(held_tensors(examples.read(torch.tensor([row]))))
+
+
+def held_tensors(value: Any, outer: tuple[int, ...] = ()) -> Iterator[Tensor]:
+    """Yield the tensors of a batch, also those in graphs and the user's objects; ``outer`` has the ids around it."""
+    parts: Any = ()
+    if isinstance(value, Tensor):
+        yield plain(value)
+    elif isinstance(value, (Mapping, list, tuple)):
+        parts = value.values() if isinstance(value, Mapping) else value
+    elif hasattr(type(value), "to_dict"):  # as in PyTorch Geometric
+        parts = [value.to_dict()]
+    elif isinstance(value, (Inputs, SimpleNamespace)) or is_users(type(value)):
+        parts = attributes_of(value).values()
+    for each in parts:
+        if id(each) not in outer:
+            yield from held_tensors(each, (*outer, id(value)))
 
 
 def _padding(examples: ExampleSet, rows: Sequence[int]) -> float | None:

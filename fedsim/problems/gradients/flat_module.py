@@ -20,6 +20,7 @@ from fedsim.core.process.settings import flushing_denormals
 from fedsim.core.randomness import torch_seeded
 from fedsim.core.thread_generator import CHECKPOINT_ERROR
 from fedsim.core.vectors import ALIGNED, Layout
+from fedsim.data.batches import plain
 from fedsim.problems.gradients.batch import Batch, Objective
 from fedsim.problems.scoring.losses import CROSS_ENTROPY
 from fedsim.problems.scoring.measures import Measure
@@ -109,8 +110,7 @@ class FlatModule:
         """Make the module's parameters and running statistics views of ``x [p + b]``, on any device."""
         if self._bound is None or x.data_ptr() != self._bound.data_ptr():
             self._bound, self._views = x, list(self.layout.split(x).values())
-            for counter, initial in self._counters:
-                counter.copy_(initial)
+            self.reset_counters()
             if name := next((name for name, each in self._frozen.items() if each.requires_grad), None):
                 warn_once(
                     f"model: {name} was unfrozen during the run, but is not trained; to train it, start another run "
@@ -119,6 +119,11 @@ class FlatModule:
         elif self._is_bound():
             return
         self._point_to(self._views)
+
+    def reset_counters(self) -> None:
+        """Give the counters their initial values."""
+        for counter, initial in self._counters:
+            counter.copy_(initial)
 
     def _is_bound(self) -> bool:
         """Whether the module still has the same tensors, and these are views of the vector."""
@@ -241,7 +246,7 @@ class FlatModule:
         generators: AbstractContextManager[None] = nullcontext() if seed is None else torch_seeded(seed, device)
         with generators, torch.enable_grad(), self.rounding():
             with computing_in(self.precision, device):
-                loss = batch.loss(self._trained_module) if objective is None else objective(self.module, batch)
+                loss = plain(batch.loss(self._trained_module) if objective is None else objective(self.module, batch))
             if collector := step_losses.wanted():
                 collector.add(loss.detach())
             if not self._has_searched_graph:  # only once, because a search would slow down every step

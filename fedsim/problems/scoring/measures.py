@@ -344,7 +344,7 @@ def tried_columns(name: str, metric: Measure, outputs: Tensor, targets: Tensor, 
         SimulationError: if it fails, returns a tuple, or has one of the columns that are ``taken``.
     """
     count = len(targets)
-    repeated = [torch.cat([each, each[:1]]) for each in (outputs, targets)]  # before the metric can change them
+    repeated = joined([(outputs, targets), (outputs[:1], targets[:1])])  # before the metric can change them
     with _naming_errors(name, metric, count):
         try:
             values = values_by_column(name, metric.precisely(outputs, targets), taken)
@@ -377,16 +377,22 @@ def _group_means(values: NDArray[Any], weights: NDArray[Any], groups: NDArray[An
         return np.bincount(groups, np.where(weights > 0, values, 0) * weights) / np.bincount(groups, weights)
 
 
-def joined(pieces: list[Any]) -> list[Tensor]:
+def joined(pieces: list[Any]) -> list[Any]:
     """Concatenate pairs of outputs and targets. Shorter sequences are padded with positions that have no label."""
-    whole = []
+    whole: list[Any] = []
     for tensors, padding in zip(zip(*pieces, strict=True), (0, IGNORED), strict=True):
+        if isinstance(tensors[0], list):  # of a step
+            whole.append([entry for each in tensors for entry in each])
+            continue
         shape = [max(sizes) for sizes in zip(*(each.shape[1:] for each in tensors), strict=True)]
         padded = []
         for each in tensors:
             missing = [full - size for full, size in zip(shape, each.shape[1:], strict=True)]
-            if any(missing) and pieces[0][1].dtype is not torch.int64:
-                raise SimulationError("problem.metrics: this metric needs targets of one shape in all batches")
+            if any(missing) and getattr(pieces[0][1], "dtype", None) is not torch.int64:
+                raise SimulationError(
+                    "problem.metrics: this metric needs targets of one shape in all batches; dice and iou do not, nor "
+                    "does your own metric if a step returns lists"
+                )
             widths = [width for size in reversed(missing) for width in (0, size)]
             padded.append(functional.pad(each, widths, value=padding) if any(missing) else each)
         whole.append(torch.cat(padded))

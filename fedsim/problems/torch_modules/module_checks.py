@@ -39,7 +39,7 @@ class _Trial(NamedTuple):
 
 def check_module(
     module: nn.Module, x: Any, shape: tuple[int, ...] | None, call: ModuleCall = PLAIN, targets: Tensor | None = None,
-    are_rows: bool = True, more_classes: bool = False,
+    are_rows: bool = True, more_classes: bool = False, evaluates: bool = True,
 ) -> SideEffects:  # fmt: skip
     """Reject a module that cannot be trained by many clients, and return the side effects of its forward passes.
 
@@ -51,6 +51,7 @@ def check_module(
         targets: the targets of the examples, if the call needs them.
         are_rows: whether ``x`` is a tensor whose rows can be evaluated alone, and not the result of ``collate``.
         more_classes: whether the last axis of the outputs may be longer, as a vocabulary has unused tokens.
+        evaluates: whether the batch is also tried in evaluation mode.
 
     Raises:
         ConfigError: if the module cannot take the examples or does not return outputs ``[n, *shape]``; if it stores
@@ -64,7 +65,7 @@ def check_module(
         buffers = _initial_buffers(module, trial, shape, more_classes)
         # Outputs may depend on weights and buffers that a call updates, as with spectral_norm: these travel with the
         # model, unless they take the shape of a batch.
-        kept = trained_values(module) | {key: each.clone() for key, each in module.named_buffers()}
+        kept = trained_values(module) | buffer_values(module)
         with seeded(0):
             first = _checked_call(module, trial).clone()
             draws = has_drawn(0, trial.targets.device)
@@ -86,7 +87,7 @@ def check_module(
         )
     if are_rows:
         _check_evaluation(module, trial)
-    else:
+    elif evaluates:
         with evaluation_mode(module):
             _checked_call(module, trial)
     return SideEffects(draws, changed_buffers)
@@ -96,6 +97,11 @@ def trained_values(module: nn.Module) -> dict[str, Tensor]:
     """Return copies of the trained parameters by name, without those that a lazy layer has not made yet."""
     trained = ((name, each) for name, each in module.named_parameters() if each.requires_grad and not is_lazy(each))
     return {name: each.detach().clone() for name, each in trained}
+
+
+def buffer_values(module: nn.Module) -> dict[str, Tensor]:
+    """As :func:`trained_values`, for the buffers."""
+    return {name: each.clone() for name, each in module.named_buffers() if not is_lazy(each)}
 
 
 def changed_tensors(module: nn.Module, values: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -117,7 +123,7 @@ def _initial_buffers(
 
     The call creates the weights and buffers of lazy layers. Arguments are those of :func:`check_module`.
     """
-    before = {key: each.clone() for key, each in module.named_buffers() if not is_lazy(each)}
+    before = buffer_values(module)
     statistics = ((part, getattr(part, "running_mean", None)) for part in module.modules())
     lazy_norms: list[Any] = [part for part, mean in statistics if isinstance(mean, Tensor) and is_lazy(mean)]
     outputs = _checked_call(module, trial)
@@ -129,7 +135,7 @@ def _initial_buffers(
     for part in lazy_norms:
         part.reset_running_stats()  # the call has created the statistics, and already updated them
     # `before` has all buffers except those of lazy layers, which have their initial values again.
-    return {key: each.clone() for key, each in module.named_buffers()} | before
+    return buffer_values(module) | before
 
 
 def _check_outputs(outputs: Any, name: str, n: int, shape: tuple[int, ...] | None) -> None:

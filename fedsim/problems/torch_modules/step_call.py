@@ -10,7 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.batches import Inputs, copied
+from fedsim.data.batches import Inputs, copied, plain
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 
 __all__: list[str] = []
@@ -53,7 +53,7 @@ class StepCall(ModuleCall):
         if loss.squeeze().ndim > 1:
             raise ValueError(f"its loss is {list(loss.shape)}, must be one number, or one for each example")
         result = StepResult(entries.pop("outputs", None), entries.pop("targets", None), entries)
-        return Forward(result.outputs if self.has_outputs else None, targets, loss.mean(), result)
+        return Forward(result.outputs if self.has_outputs else None, targets, plain(loss).mean(), result)
 
     @override
     def returned(self, module: Any, inputs: Any, targets: Tensor) -> Any:

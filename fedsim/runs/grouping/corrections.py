@@ -20,6 +20,7 @@ from fedsim.core.special_cases import (
     AWAITED_GOSSIP,
     BROADCAST,
     CHANGED_PENALTY,
+    EQUAL_GRAPHS,
     GPU_ROUNDING,
     HIDDEN_SCHEDULE,
     IGNORED_CLASS,
@@ -28,8 +29,10 @@ from fedsim.core.special_cases import (
     LOWERED_STEPS,
     MISREAD_GRAPH,
     RATE_AFTER_DRAW,
+    SLICED_MASK,
     SPECIAL_CASES,
     SWAPPED_ADAPTER,
+    TRIED_STATISTICS,
     UNPADDED,
 )
 from fedsim.legacy.unrecorded import unrecorded_gaps
@@ -538,6 +541,9 @@ CORRECTIONS = (
     ),
     CorrectedResult("0.11.0", lambda run: LOST_PAIRS in run.manifest, "its own loss or metric lost its pairs"),
     CorrectedResult("0.11.0", lambda run: SWAPPED_ADAPTER in run.manifest, "its own metric got the labels first"),
+    CorrectedResult("0.11.0", lambda run: TRIED_STATISTICS in run.manifest, "trials changed the running statistics"),
+    CorrectedResult("0.11.0", lambda run: SLICED_MASK in run.manifest, "metrics took the slices of a mask for labels"),
+    CorrectedResult("0.11.0", lambda run: EQUAL_GRAPHS in run.manifest, "graphs of all sizes had the same FLOPs"),
 )  # fmt: skip
 
 
