@@ -56,7 +56,7 @@ from fedsim.data.scaling import (
 from fedsim.data.scanning import lazy_fields
 from fedsim.data.tables.settings import ColumnRoles, as_list, survival_label
 from fedsim.data.target_kinds import TARGET_KINDS, Kept, target_kind
-from fedsim.data.targets import labels_and_classes, split_rows
+from fedsim.data.targets import labels_and_classes, names_of_classes, split_rows
 from fedsim.data.user_sets import (
     NoTensorError,
     as_label_names,
@@ -225,6 +225,7 @@ class Dataset:
         std: Sequence[float] | float | None = None,
         encoding: Encoding | None = None,
         test_clients: Any = None,
+        classes: int | None = None,
     ) -> Dataset:
         """Create a data set from arrays.
 
@@ -273,6 +274,7 @@ class Dataset:
             std: standard deviation, in the form of ``mean``.
             encoding: the :attr:`encoding` of other data, whose classes and scaling are used; None fits them here.
             test_clients: the clients of the test examples, in a form of ``clients``; None if they have none.
+            classes: number of classes, so that labels keep their numbers even if some do not occur.
 
         Raises:
             ConfigError: if the arrays do not match, or contain values that a model cannot be trained on.
@@ -286,6 +288,7 @@ class Dataset:
         if x_test is not None:
             inputs.append(shaped_inputs(f"{name}: x_test", x_test, shape))
         merge, given = encoding is EARLIER, None if encoding is EARLIER else encoding
+        label_names = names_of_classes(classes, label_names, targets)
         labels, classes, names = labels_and_classes(name, targets, y_train, y_test, label_names, encoding)
         check_test_clients(name, test_clients, clients is not None, x_test is not None)
         assigned = assign_training(name, clients, len(inputs[0]), x_test is not None, merge)
@@ -552,7 +555,8 @@ class Dataset:
             test, options["test_clients"] = joined_test(f"{name}: test", test)
         if names := as_label_names(class_names_of(train.datasets[0], None), options.get("targets", "classes")):
             options = {"label_names": names, **options}
-        if options.keys() - inspect.signature(cls.from_arrays).parameters.keys():
+        stays_lazy = "classes" in options and not options.keys() & {"scaling", "shape"}  # as in earlier releases
+        if stays_lazy or options.keys() - inspect.signature(cls.from_arrays).parameters.keys():
             return cls.from_examples(train, test, **options)
         return cls.from_torch(train, test, **options)
 
@@ -598,6 +602,9 @@ class Dataset:
         label = survival_label(label, duration, event, options.get("event_value"))
         if duration is not None and options.setdefault("targets", "survival") != "survival":
             raise ConfigError(f"duration={duration}: is for survival, not targets={options['targets']}; leave it out")
+        if "classes" in options:
+            given = options.pop("classes"), options.get("label_names"), options.get("targets", "classes")
+            options["label_names"] = names_of_classes(*given)
         settings = {key: options.pop(key) for key in ColumnRoles.__dataclass_fields__ if key in options}
         roles = ColumnRoles(label, client, features, **settings)
         if options.get("encoding") is EARLIER:

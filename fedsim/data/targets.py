@@ -30,6 +30,17 @@ def labels_and_classes(
     return target_kind(targets).fit(name, train, test, known)
 
 
+def names_of_classes(classes: int | None, label_names: Iterable[Any] | None, targets: str) -> Iterable[Any] | None:
+    """Return the ``label_names`` that give so many ``classes``; these are arguments of ``Dataset.from_arrays``."""
+    if classes is None:
+        return label_names
+    count = target_kind(targets).checked_classes(targets, classes) or 0
+    names = range(count) if label_names is None else tuple(label_names)
+    if len(names) != count:
+        raise ConfigError(f"classes={classes}: there are {len(names)} label_names; give one for each class")
+    return names
+
+
 def split_rows(
     name: str, targets: str, labels: Tensor, may_overlap: bool = False, test_set: str = "x_test"
 ) -> tuple[Tensor, Tensor]:

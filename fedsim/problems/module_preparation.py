@@ -22,8 +22,14 @@ from fedsim.problems.form_choice import FormChoice
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.head import private_parameters
+from fedsim.problems.leak_trials import naming_leaks
 from fedsim.problems.models import Model
-from fedsim.problems.module_warnings import warn_of_sigmoid, warn_of_training_step
+from fedsim.problems.module_warnings import (
+    how_to_keep_labels,
+    warn_of_renumbering,
+    warn_of_sigmoid,
+    warn_of_training_step,
+)
 from fedsim.problems.scoring.label_fit import BALANCED
 from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
 from fedsim.problems.scoring.measures import Measure, has_ignored
@@ -115,7 +121,14 @@ def try_module(
     shape = None if is_free else kind.output_shape(targets, output_count(problem, data))
     are_rows, is_sequence = has_outputs and not data.is_lazy, data.targets == "sequence"
     check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes=is_sequence)
-    effects, predictions = check(), None
+    batch, predictions = Batch(examples, targets, call, loss, floating_dtype(module)), None
+    try:
+        with naming_leaks(module, batch, train_x):
+            effects = check()
+    except TrialError as error:
+        if shape == (data.classes,) and (remedy := how_to_keep_labels(module, batch, data)):
+            raise TrialError(f"{error}; {remedy}") from error.__cause__
+        raise
     if is_sequence:
         check_targets_unseen(module, call, *_labelled_trial(train_x, data), goes_on=problem._reading.goes_on)
     if call.own_loss:
@@ -126,6 +139,7 @@ def try_module(
             loss = forms.choose("loss", loss, outputs, aligned)
             check_user_loss(loss, outputs, aligned)
             predictions = predictions_for(loss, outputs, aligned, data.outputs, kind)
+        warn_of_renumbering(module, replace(batch, _loss=loss), data)
         if data.classes:
             problem._label_fit = problem._label_fit.with_loss(loss, data.classes, outputs.numel() // aligned.numel())
     return TriedModule(call, (examples, targets), loss, effects, check, has_outputs, predictions)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
 
 from fedsim.core.errors import warn_once
+from fedsim.data.dataset import Dataset
+from fedsim.problems.form_choice import given_form
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.gradients.copy_trial import restoring
+from fedsim.problems.gradients.copy_trial import difference, restoring, trial
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
 __all__: list[str] = []
@@ -31,6 +34,36 @@ def warn_of_training_step(module: nn.Module) -> None:
             f"model: {type(module).__name__}.training_step is not called, only forward and problem.loss are; to train "
             "by it, take fedsim.StepProblem (problem=step)"
         )
+
+
+def warn_of_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
+    """Warn if a user's loss or step trains other outputs than the numbers of the labels name."""
+    labels, form = given_form(data).values, batch._loss.form
+    if not labels or (form and form.values) or not (remedy := how_to_keep_labels(module, batch, data)):
+        return
+    # A loss that only compares labels, as a contrastive one does, is the same for any numbers.
+    classes = len(labels) - 1 - torch.arange(len(batch)) % 2
+    ours, given = (trial(module, replace(batch, targets=each)) for each in (classes, torch.tensor(labels)[classes]))
+    if difference(given, ours):
+        warn_once(
+            f"{data.name}: its labels are renumbered, so the label {labels[-1]} trains the output {len(labels) - 1}, "
+            f"also in the saved model; {remedy}"
+        )
+
+
+def how_to_keep_labels(module: nn.Module, batch: Batch, data: Dataset) -> str:
+    """Return the remedy if a module has an output for each number among the labels, and for others; else nothing."""
+    labels = given_form(data).values if data.label_names else range(data.classes or 0)
+    if data.targets != "classes" or not labels:
+        return ""
+    with suppress(Exception), restoring(module, batch._loss.function), evaluation_mode(module):
+        outputs = batch.forward(module).outputs
+        _, count = (module(batch.inputs.clone()) if outputs is None else outputs).shape  # a step need not return them
+        if min(labels) >= 0 and count > max(*labels, len(labels)):
+            return (
+                f"to train output k with label k, pass classes={count} to Dataset.from_arrays, from_torch or the like"
+            )
+    return ""
 
 
 def warn_of_sigmoid(module: nn.Module, batch: Batch, loss: str) -> None:

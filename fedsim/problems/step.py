@@ -34,7 +34,9 @@ from fedsim.problems.evaluating.step_metrics import NamedMetric, StepEvaluator, 
 from fedsim.problems.form_choice import FormChoice
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import restoring
+from fedsim.problems.leak_trials import naming_leaks
 from fedsim.problems.module_preparation import TriedModule
+from fedsim.problems.module_warnings import warn_of_renumbering
 from fedsim.problems.scoring.measures import Measure, measure_name
 from fedsim.problems.scoring.metrics import metrics_of
 from fedsim.problems.supervised import Supervised
@@ -144,7 +146,10 @@ class StepProblem(Supervised):
         outputs, numbers = _try_step(module, batch, evaluated, call)
         of_loss = replace(call, has_outputs=False)
         check = partial(check_module, module, batch.inputs, None, of_loss, batch.targets, False, evaluates=False)
-        effects = check()._replace(draws=True)  # a step may draw on a branch that the trial has not taken
+        with naming_leaks(module, batch, train_x):
+            effects = check()._replace(draws=True)  # a step may draw on a branch that the trial has not taken
+        if to_labels is not None:
+            warn_of_renumbering(module, batch, data)
         functions, has_probabilities = _as_functions(self.metrics), False
         if named := [each for each in functions.values() if isinstance(each, NamedMetric) and each.is_of_classes]:
             self._fedsim_keeps_channel = any(each.needs_channel(outputs) for each in named if each.name not in numbers)

@@ -56,7 +56,7 @@ def test_overlaps_of_scans_of_different_sizes_are_those_of_all_voxels(axes, outp
         return {"loss": logits.square().mean(), "outputs": form(logits), "targets": form((scans.abs() > 0.5).float())}
 
     scans = [torch.randn(1, *[side] * axes) for side in [2] * TRAIN + [5, 6, 9]]
-    model = getattr(nn, f"Conv{axes}d")(1, outputs, 1)
+    model = getattr(nn, f"Conv{axes}d")(1, outputs, 1, bias=False)
     run = by_fedsim(problem_of(model, step, scans, metrics=["dice", "iou"], eval_batch_size=1))
     model.load_state_dict(run.model)
     logits = torch.cat([model(each).flatten(1) for each in scans[TRAIN:]], 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import FunctionType, ModuleType
 from typing import Any
@@ -56,16 +56,12 @@ def trial(module: nn.Module, batch: Batch, through: Through | None = None) -> Tr
         through: how the module is called; None calls it directly.
     """
     with restoring(module, batch._loss.function), seeded(0, batch.targets.device), torch.enable_grad():
-        generator = torch.Generator().manual_seed(0)
         trained: dict[str, Tensor] = {
             name: each for name, each in train_mode(module).named_parameters() if each.requires_grad
         }
         if through is not None:
             trained = {name: each.detach().requires_grad_() for name, each in trained.items()}
-        for each in trained.values():
-            if not is_lazy(each):  # signs stay, and no zero hides the layers before it
-                noise = (0.1 * torch.rand(each.shape, generator=generator, dtype=torch.float32)).to(each.data)
-                each.data = torch.where(each.data == 0, noise, each.data * (1 + noise))
+        move_weights(trained.values())
         try:
             called = module if through is None else through(module, {name: x.clone() for name, x in trained.items()})
             forward = batch.forward(called)
@@ -76,6 +72,15 @@ def trial(module: nn.Module, batch: Batch, through: Through | None = None) -> Tr
         except Exception as error:  # user code may raise anything
             return f"{type(error).__name__}: {error_text(error)}".partition("\n")[0]
         return {name: _summary(each.grad) for name, each in trained.items()} | {"": _summary(loss)}
+
+
+def move_weights(weights: Iterable[Tensor]) -> None:
+    """Give the trained weights other values. Signs stay, and no zero hides the layers before it."""
+    generator = torch.Generator().manual_seed(0)
+    for each in weights:
+        if each.requires_grad and not is_lazy(each):
+            noise = (0.1 * torch.rand(each.shape, generator=generator, dtype=torch.float32)).to(each.data)
+            each.data = torch.where(each.data == 0, noise, each.data * (1 + noise))
 
 
 def _summary(values: Tensor | None) -> tuple[float, float]:

@@ -89,14 +89,17 @@ def shared_weights(module: nn.Module) -> dict[int, Any]:
 
     The copy has its own parameter objects, so that it can be moved or unfrozen by itself.
     """
-    # An embedding with max_norm changes its weights in a forward pass, even if they are frozen.
-    changing = {id(each) for part in module.modules() if getattr(part, "max_norm", None) for each in part.parameters()}
-    memo = {}
+    changing, memo = renormalised(module), {}
     for each in module.parameters():
         if type(each) is nn.Parameter and not each.requires_grad and id(each) not in changing and _is_dense(each):
             _align(each)
             memo[id(each)] = nn.Parameter(each.data, requires_grad=False)
     return memo
+
+
+def renormalised(module: nn.Module) -> set[int]:
+    """Return the ids of the weights that embeddings with ``max_norm`` change in a forward pass, even if frozen."""
+    return {id(each) for part in module.modules() if getattr(part, "max_norm", None) for each in part.parameters()}
 
 
 def align_weights(module: nn.Module) -> None:

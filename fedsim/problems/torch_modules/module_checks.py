@@ -20,6 +20,10 @@ from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, 
 from fedsim.problems.torch_modules.named_gpu import named_gpu_error, reject_named_gpu
 
 
+class StateError(ConfigError):
+    """A module keeps values between batches outside its trained weights and buffers."""
+
+
 class SideEffects(NamedTuple):
     """Side effects of a forward pass in training."""
 
@@ -81,7 +85,7 @@ def check_module(
         restore_values(module, {key: buffers[key] for key in changed_buffers})  # so that the check leaves no trace
     changes_shape = any(buffers[key].shape != shapes_after[key] for key in changed_buffers)
     if changes_shape or not torch.equal(first.nan_to_num(), second.nan_to_num()):
-        raise ConfigError(
+        raise StateError(
             f"model: {name} returns different outputs for the same batch and seed: it stores values between batches, "
             "which would leak from client to client; reset them in forward()"
         )

@@ -1,0 +1,144 @@
+"""Programs that run, but do not compute what they would in their own loop, get a message whose remedy works."""
+
+from copy import deepcopy
+
+import pandas as pd
+import pytest
+import torch
+from support.deployed import difference
+from support.plain_loop import PARTS, TRAIN, assert_same_weights, by_fedsim, by_loop, warnings_in
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from fedsim import Classification, ConfigError, Dataset, StepProblem
+from fedsim.data.partitions import Natural
+from fedsim.problems import leak_trials
+
+X = torch.randn(TRAIN, 3, generator=torch.Generator().manual_seed(0))
+Y = X.argmax(1) + 1
+PAIRS = list(zip(X, Y, strict=True))
+
+
+@pytest.fixture(autouse=True)
+def seeded():
+    torch.manual_seed(0)
+
+
+def classify(model, batch):
+    return cross_entropy(model(batch[0]), batch[1])
+
+
+def problem_of(model, kind=Classification, classes=None, **settings):
+    data = Dataset.from_torch(PAIRS, PAIRS, clients=PARTS, classes=classes)
+    return kind(data, model, Natural(), validation=0, **settings)
+
+
+def by_step(model, step, items=X):
+    return by_fedsim(StepProblem(Dataset.from_items(items, items, clients=PARTS), model, Natural(), step, validation=0))
+
+
+@pytest.mark.parametrize("settings", [{"loss": nn.CrossEntropyLoss()}, {"kind": StepProblem, "step": classify}])
+def test_renumbered_labels_get_a_warning(settings, caplog):
+    start = nn.Linear(3, 4)
+    assert_same_weights(by_fedsim(problem_of(start, classes=4, **settings)), by_loop(start, PAIRS, classify))
+    by_fedsim(problem_of(nn.Linear(3, 3), **settings))
+    assert not warnings_in(caplog)
+    by_fedsim(problem_of(start, **settings))
+    (line,) = warnings_in(caplog)
+    assert "label 3 trains the output 2" in line
+    assert "classes=4" in line
+
+
+def test_a_loss_that_only_compares_labels_gets_no_warning(caplog):
+    def attract(model, batch):
+        return (model(batch[0]) @ model(batch[0]).T)[batch[1][:, None] == batch[1]].mean()
+
+    by_fedsim(problem_of(nn.Linear(3, 8), StepProblem, step=attract))
+    assert not warnings_in(caplog)
+
+
+def test_the_refusal_of_further_outputs_names_a_remedy_that_all_readers_take():
+    with pytest.raises(ConfigError, match="pass classes=4"):
+        by_fedsim(problem_of(nn.Linear(3, 4)))
+    frame = pd.DataFrame({"x": X[:, 0], "label": Y})
+    for data in (
+        Dataset.from_arrays(X, Y, X, Y, classes=4),
+        Dataset.from_frame(frame, test=frame, classes=4),
+        Dataset.from_clients([PAIRS], PAIRS, classes=4),
+        Dataset.from_clients([PAIRS], PAIRS, classes=4, scaling="none"),
+    ):
+        assert data.train_y.equal(Y)
+
+
+class Averaged(nn.Module):
+    def __init__(self, is_frozen, is_equal=True):
+        super().__init__()
+        self.student = nn.Linear(3, 3)
+        self.teacher = (deepcopy(self.student) if is_equal else nn.Linear(3, 3)).requires_grad_(not is_frozen)
+
+    def forward(self, x):
+        with torch.no_grad():
+            if self.training:
+                self.teacher.weight.lerp_(self.student.weight, 0.25)
+                self.teacher.bias.data = self.teacher.bias.lerp(self.student.bias, 0.25)
+            target = self.teacher(x.flip(1))
+        return self.student(x) - target
+
+
+def shrink(model, batch):
+    return model(batch).square().mean()
+
+
+def test_a_frozen_moving_average_is_named_with_a_remedy(caplog, monkeypatch):
+    start = Averaged(is_frozen=False)
+    assert_same_weights(by_step(start, shrink), by_loop(start, X, shrink))
+    limited = nn.Embedding(4, 3, max_norm=0.1).requires_grad_(False)
+    by_step(nn.Sequential(limited, nn.Linear(3, 1)), shrink, Y)
+    assert not warnings_in(caplog)
+    by_step(Averaged(is_frozen=True), shrink)
+    assert "frozen teacher.weight" in warnings_in(caplog)[0]
+    with pytest.raises(ConfigError, match=r"frozen teacher\.weight.*leave requires_grad on"):
+        by_fedsim(problem_of(Averaged(is_frozen=True, is_equal=False)))
+    monkeypatch.setattr(leak_trials, "COPIED_BYTES", 8)
+    with pytest.raises(ConfigError, match="if it changes frozen weights, leave requires_grad on"):
+        by_step(Averaged(is_frozen=True, is_equal=False), shrink)
+
+
+@pytest.mark.parametrize("kept", ["batch", "constant", "weights"])
+def test_a_cache_of_the_first_batch_gets_a_warning(kept, caplog):
+    class Caching(nn.Linear):
+        cache = None
+
+        def forward(self, x):
+            if self.cache is None:
+                self.cache = x[0] if kept == "batch" else torch.ones(3)
+                if kept == "weights":
+                    self.bias.data = x.mean(0)
+            return super().forward(x * self.cache) + torch.randn(3)
+
+    by_step(Caching(3, 3), shrink)
+    assert any("first batch" in each for each in warnings_in(caplog)) == (kept == "batch")
+
+
+ASSIGNED = [
+    ("loss", nn.MultiMarginLoss()), ("metrics", ["auc"]), ("class_weights", [1, 2, 3]), ("class_weights", "balanced"),
+    ("label_smoothing", 0.2), ("label_smoothing", 0), ("evaluate_train", True), ("evaluate_train", False),
+    ("micro_batch", 4), ("precision", "bfloat16"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("name", "value"), ASSIGNED)
+def test_an_assigned_setting_has_its_effect_or_a_warning(name, value, caplog):
+    problem = problem_of(start := nn.Linear(3, 3))
+    wanted = by_fedsim(problem_of(start, **{name: value}))
+    setattr(problem, name, value)
+    got = by_fedsim(problem)
+    has_effect = difference(got.model, wanted.model) == 0 and list(got.metrics) == list(wanted.metrics)
+    assert any(f"problem.{name}: was assigned" in each for each in warnings_in(caplog)) != has_effect
+
+
+def test_an_assigned_share_of_client_tests_is_rejected():
+    problem = problem_of(nn.Linear(3, 3))
+    problem.client_test = 0.3
+    with pytest.raises(ConfigError, match="make a new problem with client_test="):
+        by_fedsim(problem)
