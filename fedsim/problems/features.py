@@ -15,6 +15,7 @@ from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
+from fedsim.data.batches import plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import within_memory
@@ -161,7 +162,7 @@ def reading(module: nn.Module, layers: set[FeatureLayer]) -> Iterator[dict[Featu
             value = dropouts.without[id(value)][1]() if id(value) in dropouts.without else None
             found.pop(layer, None)
         if isinstance(value, Tensor):
-            found[layer] = value if layer.is_input else value.clone()  # the next layer may work in place
+            found[layer] = plain(value if layer.is_input else value.clone())  # the next layer may work in place
 
     with ExitStack() as hooks:
         if any(layer.skips_dropout for layer in layers):
@@ -188,7 +189,7 @@ def features_of(problem: Problem, x: Tensor, client: int, layer: str | None) -> 
                 batch.outputs(module)
             if place not in found:
                 raise ConfigError(f"layer={layer}: the model does not call this layer, or it returns no tensor")
-            parts.append((found[place].reshape(len(batch), -1), batch.targets))
+            parts.append((found[place].reshape(len(batch), -1), plain(batch.targets)))
         return parts
 
     evaluator = evaluator_of(problem)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
+import numpy as np
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
@@ -15,7 +16,7 @@ from fedsim.core.randomness import seeded
 from fedsim.data.examples import Examples
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import has_own_code, move_weights, restoring
-from fedsim.problems.torch_modules.frozen import renormalised
+from fedsim.problems.torch_modules.frozen import frozen_parameters, renormalised
 from fedsim.problems.torch_modules.module_checks import StateError, buffer_values, changed_tensors, trained_values
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, train_mode
 
@@ -42,13 +43,14 @@ def naming_leaks(module: nn.Module, batch: Batch, examples: object) -> Iterator[
     try:
         yield
     except StateError as error:
-        if changed:
-            raise ConfigError(line) from None
-        if all(each.requires_grad for each in module.parameters()):
-            raise
-        raise ConfigError(f"{error}; if it changes frozen weights, {REMEDY}") from None
+        raise ConfigError(line if changed else f"{error}{remedy_if_frozen(module)}") from None
     if line:
         warn_once(line)
+
+
+def remedy_if_frozen(module: nn.Module) -> str:
+    """Return the end of a message about a leak whose cause is not known."""
+    return f"; if it changes frozen weights, {REMEDY}" if frozen_parameters(module) else ""
 
 
 def _changed_frozen_weight(module: nn.Module, batch: Batch) -> str:
@@ -80,7 +82,8 @@ def _keeps_first_batch(module: nn.Module, batch: Batch, examples: Examples) -> b
                 state = state or trained_values(module) | buffer_values(module)
                 if changed_tensors(module, state):
                     return False
+                losses.append(np.inf)  # stays if the cache does not fit the next example
                 with seeded(0):
-                    losses.append(last.loss(module))
-        return not torch.allclose(losses[0], losses[1], rtol=8 * torch.finfo(batch._dtype).eps + 1e-5, equal_nan=True)
-    return False
+                    losses[-1] = float(last.loss(module))
+    rounding = max(1e-5, 8 * torch.finfo(batch._dtype).eps)
+    return len(losses) == 2 and not np.isclose(losses[0], losses[1], rtol=rounding, equal_nan=True)

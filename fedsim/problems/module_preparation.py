@@ -86,7 +86,7 @@ class PreparedModule(NamedTuple):
     limit: BatchLimit
     cost: ForwardCost
     restored_buffers: bool
-    """Whether the trials in evaluation mode had changed running statistics, as a step does that calls ``train()``."""
+    """Whether the trials in evaluation mode had changed running statistics."""
 
 
 class TriedModule(NamedTuple):

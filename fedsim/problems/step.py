@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -41,7 +41,7 @@ from fedsim.problems.scoring.measures import Measure, measure_name
 from fedsim.problems.scoring.metrics import metrics_of
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.thread_use import ThreadUse
-from fedsim.problems.torch_modules.module_checks import check_module
+from fedsim.problems.torch_modules.module_checks import buffer_values, changed_tensors, check_module
 from fedsim.problems.torch_modules.modules import evaluation_mode, train_mode
 from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 from fedsim.problems.torch_modules.step_call import StepCall
@@ -143,7 +143,10 @@ class StepProblem(Supervised):
         if size := stored_setting(self, "eval_batch_size"):
             evaluated = Batch(*examples.read(rows[:size]), call, loss, dtype)
 
-        outputs, numbers = _try_step(module, batch, evaluated, call)
+        outputs, numbers, enters_training = _try_step(module, batch, evaluated, call)
+        if enters_training:
+            call = batch._call = evaluated._call = replace(call, enters_training=True)
+            self._fedsim_restored_buffers = True
         of_loss = replace(call, has_outputs=False)
         check = partial(check_module, module, batch.inputs, None, of_loss, batch.targets, False, evaluates=False)
         with naming_leaks(module, batch, train_x):
@@ -218,8 +221,16 @@ def _as_functions(metrics: Any) -> Any:
     return {column: NamedMetric(each) if isinstance(each, str) else each for column, each in metrics.items()}
 
 
-def _try_step(module: nn.Module, batch: Batch, evaluated: Batch, call: StepCall) -> tuple[Any, dict[str, float]]:
-    """Try a step in training and in evaluation, without a trace in the module, and return its outputs and numbers."""
+class _TriedStep(NamedTuple):
+    """What a step has done in evaluation mode."""
+
+    outputs: Any
+    numbers: dict[str, float]
+    enters_training: bool
+
+
+def _try_step(module: nn.Module, batch: Batch, evaluated: Batch, call: StepCall) -> _TriedStep:
+    """Try a step in training and in evaluation, without a trace in the module."""
     setting, is_evaluating = f"problem.step={measure_name(call.step)}", False
     with restoring(module, call.step), seeded(0):
         try:
@@ -229,7 +240,10 @@ def _try_step(module: nn.Module, batch: Batch, evaluated: Batch, call: StepCall)
             is_trained = any(each.grad is not None for each in module.parameters())
             with evaluation_mode(module):
                 batch, is_evaluating = evaluated, True
+                buffers, modes = buffer_values(module), [part.training for part in module.modules()]
                 result = batch.forward(module).returned
+                has_switched = modes != [part.training for part in module.modules()]
+                enters_training = has_switched or bool(changed_tensors(module, buffers))
             is_evaluating = False
             numbers = numbers_of(result)
         except Exception as error:  # user code may raise anything
@@ -248,7 +262,7 @@ def _try_step(module: nn.Module, batch: Batch, evaluated: Batch, call: StepCall)
         raise ConfigError(
             f"{setting}: its loss has no gradient for the model; compute it from the step's first argument"
         )
-    return result.outputs, numbers
+    return _TriedStep(result.outputs, numbers, enters_training)
 
 
 def _stays_in_unit_range(module: nn.Module, batch: Batch, call: StepCall) -> bool:

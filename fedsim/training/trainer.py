@@ -49,9 +49,10 @@ from fedsim.core.vectors import all_finite
 from fedsim.legacy.gpu_flags import accepts_single_flags
 from fedsim.problems import Problem
 from fedsim.problems.features import features_of
+from fedsim.problems.leak_trials import remedy_if_frozen
 from fedsim.problems.optimized_copies import OptimizedCopies
 from fedsim.problems.sharing import PRIVATE
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.thread_use import thread_use_of
 from fedsim.training.batches import StackBatches, padded_size
 from fedsim.training.contexts import LARGE, EngineContext, NativeContext, ProblemContext, StackContext
@@ -546,12 +547,13 @@ class GroupTrainer(Trainer):
         if not self._exact:
             return not all(torch.allclose(a, b, rtol=1e-2, atol=1e-4) for a, b in zip(first, with_others, strict=True))
         if not are_equal(first, again):
-            raise TaskError(
+            text = (
                 f"{type(rule).__name__} gives two results for one task, so it (or the problem) keeps something between "
-                "tasks, which would leak from client to client; keep it in ctx.state, defined by initial_state()",
-                task.id,
-                fatal=True,
+                "tasks, which would leak from client to client; keep it in ctx.state, defined by initial_state()"
             )
+            if isinstance(self.problem, Supervised):
+                text += remedy_if_frozen(gradients_of(self.problem).flat.module)
+            raise TaskError(text, task.id, fatal=True)
         return not are_equal(first, with_others)
 
     def _last_result(self, rule: LocalSGD, tasks: list[TaskInput], with_change: bool = False) -> list[Tensor]:

@@ -10,7 +10,7 @@ from support.plain_loop import PARTS, TRAIN, assert_same_weights, by_fedsim, by_
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from fedsim import Classification, ConfigError, Dataset, StepProblem
+from fedsim import Classification, ConfigError, Dataset, FedsimError, StepProblem
 from fedsim.data.partitions import Natural
 from fedsim.problems import leak_trials
 
@@ -95,7 +95,8 @@ def test_a_frozen_moving_average_is_named_with_a_remedy(caplog, monkeypatch):
     limited = nn.Embedding(4, 3, max_norm=0.1).requires_grad_(False)
     by_step(nn.Sequential(limited, nn.Linear(3, 1)), shrink, Y)
     assert not warnings_in(caplog)
-    by_step(Averaged(is_frozen=True), shrink)
+    with pytest.raises(FedsimError, match=r"two results for one task.*leave requires_grad on"):
+        by_step(Averaged(is_frozen=True), shrink)
     assert "frozen teacher.weight" in warnings_in(caplog)[0]
     with pytest.raises(ConfigError, match=r"frozen teacher\.weight.*leave requires_grad on"):
         by_fedsim(problem_of(Averaged(is_frozen=True, is_equal=False)))
@@ -142,3 +143,12 @@ def test_an_assigned_share_of_client_tests_is_rejected():
     problem.client_test = 0.3
     with pytest.raises(ConfigError, match="make a new problem with client_test="):
         by_fedsim(problem)
+
+
+@pytest.mark.parametrize(("name", "value"), [("private", "bias"), ("better", "smaller")])
+@pytest.mark.parametrize("validation", [0, 0.2])
+def test_assigned_settings_that_decide_the_validation_get_a_warning(name, value, validation, caplog):
+    problem = Classification(PAIRS * 3, nn.Linear(3, 3), client_test=0.2, validation=validation)
+    setattr(problem, name, value)
+    by_fedsim(problem)
+    assert any(f"problem.{name}: was assigned" in each for each in warnings_in(caplog)) == bool(validation)

@@ -138,6 +138,31 @@ def test_trials_leave_no_trace_in_running_statistics(is_lazy):
     assert run.model["num_batches_tracked"] == 0
 
 
+@pytest.mark.parametrize("ends_in_training", [False, True])
+def test_each_batch_of_an_evaluation_meets_the_same_model(ends_in_training):
+    def step(model, batch):
+        with torch.no_grad():
+            found = 0 if model.training else model(batch).mean()
+        loss = shrink(model.train(), batch)
+        model.train(ends_in_training)
+        return {"loss": loss, "found": found}
+
+    run = by_fedsim(problem_of(nn.BatchNorm1d(3), step, X + 5))
+    assert_same_weights(run, model := by_loop(nn.BatchNorm1d(3), X + 5, shrink))
+    assert run.metrics["found"].iloc[-1] == pytest.approx(float(model(X[TRAIN:] + 5).mean()), abs=1e-5)
+
+
+def test_trials_leave_no_trace_in_a_module_that_stays_in_training_mode():
+    class Norm(nn.BatchNorm1d):
+        def forward(self, x):
+            return nn.BatchNorm1d.forward(self.train(), x)
+
+    pairs = [(x, torch.zeros(3)) for x in X[:TRAIN]]
+    data = Dataset.from_examples(pairs, pairs, clients=PARTS, targets="numbers")
+    run = by_fedsim(fedsim.Regression(data, Norm(3), Natural(), validation=0))
+    assert_same_weights(run, by_loop(Norm(3), X, shrink))
+
+
 def test_a_step_that_fails_only_in_evaluation_mode_is_told_so():
     with pytest.raises(ConfigError, match=r"only in evaluation mode.*call model\.train\(\)"):
         by_fedsim(problem_of(nn.Linear(3, 1), lambda model, batch: shrink(model, batch) if model.training else []))

@@ -161,7 +161,6 @@ class Evaluator:
         device = flat.values.device
         with evaluation_mode(flat.module), self.assistance.flags.applied(device), needing_memory(device, "evaluation"):
             yield
-        flat.reset_counters()  # a step may call train()
 
     @contextmanager
     def evaluating(self, x: Tensor) -> Iterator[Forwards]:

@@ -110,7 +110,8 @@ class FlatModule:
         """Make the module's parameters and running statistics views of ``x [p + b]``, on any device."""
         if self._bound is None or x.data_ptr() != self._bound.data_ptr():
             self._bound, self._views = x, list(self.layout.split(x).values())
-            self.reset_counters()
+            for counter, initial in self._counters:
+                counter.copy_(initial)
             if name := next((name for name, each in self._frozen.items() if each.requires_grad), None):
                 warn_once(
                     f"model: {name} was unfrozen during the run, but is not trained; to train it, start another run "
@@ -119,11 +120,6 @@ class FlatModule:
         elif self._is_bound():
             return
         self._point_to(self._views)
-
-    def reset_counters(self) -> None:
-        """Give the counters their initial values."""
-        for counter, initial in self._counters:
-            counter.copy_(initial)
 
     def _is_bound(self) -> bool:
         """Whether the module still has the same tensors, and these are views of the vector."""

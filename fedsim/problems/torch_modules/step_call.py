@@ -6,12 +6,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import Inputs, copied, plain
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
+from fedsim.problems.torch_modules.module_checks import buffer_values, changed_tensors
 
 __all__: list[str] = []
 
@@ -32,11 +34,13 @@ class StepCall(ModuleCall):
         step: the user's function.
         to_labels: returns the labels of a batch, given its targets; None if the only input is the whole batch.
         has_outputs: whether the step's ``outputs`` stand for those of the module, as for finding its head.
+        enters_training: whether the step changes the mode or running statistics in evaluations, as for a detector.
     """
 
     step: Callable[[Any, Any], Any]
     to_labels: Callable[[Tensor], Tensor] | None
     has_outputs: bool = True
+    enters_training: bool = False
     own_loss: bool = True
 
     @override
@@ -57,7 +61,17 @@ class StepCall(ModuleCall):
 
     @override
     def returned(self, module: Any, inputs: Any, targets: Tensor) -> Any:
-        return self.step(module, copied(self._batch(inputs, targets)))
+        batch = copied(self._batch(inputs, targets))
+        if not self.enters_training or torch.is_grad_enabled() or module.training:
+            return self.step(module, batch)
+        buffers = buffer_values(module)
+        try:
+            return self.step(module, batch)
+        finally:  # so that the next batch of the evaluation meets the same model
+            module.eval()
+            for name, each in changed_tensors(module, buffers).items():
+                if each.shape == buffers[name].shape:  # a cache may have grown
+                    each.data.copy_(buffers[name])
 
     def _batch(self, inputs: Any, targets: Tensor) -> Any:
         if self.to_labels is None:

@@ -541,7 +541,11 @@ CORRECTIONS = (
     ),
     CorrectedResult("0.11.0", lambda run: LOST_PAIRS in run.manifest, "its own loss or metric lost its pairs"),
     CorrectedResult("0.11.0", lambda run: SWAPPED_ADAPTER in run.manifest, "its own metric got the labels first"),
-    CorrectedResult("0.11.0", lambda run: TRIED_STATISTICS in run.manifest, "trials changed the running statistics"),
+    CorrectedResult(
+        "0.11.0",
+        lambda run: TRIED_STATISTICS in run.manifest,
+        "a call in evaluation mode left its mode, and its running statistics if there are any, to later calls",
+    ),
     CorrectedResult("0.11.0", lambda run: SLICED_MASK in run.manifest, "metrics took the slices of a mask for labels"),
     CorrectedResult("0.11.0", lambda run: EQUAL_GRAPHS in run.manifest, "graphs of all sizes had the same FLOPs"),
 )  # fmt: skip
