@@ -308,13 +308,11 @@ def load_choice(group: str, path: Path) -> DictConfig:
     Raises:
         ConfigError: if the file cannot be read, or the class cannot be imported.
     """
+    config = read_choice(group, path)
     if group == "experiment":
-        from fedsim.configuration.repeated_run import read_experiment  # it imports this module
-
-        if not (config := read_experiment(path)):
+        if not config:
             warn_once(f"{path}: has no settings, so the run has the defaults")
         return OmegaConf.create(for_hydra(config, (*PARTS, *EXECUTION), path))
-    config = read_choice(group, path)
     # A file with `defaults` changes another choice. The defaults of the class would replace the values of this choice.
     if isinstance(config.get("_target_"), str) and "defaults" not in config:
         config = {**listed_defaults(config["_target_"], f"{group}._target_", PROVIDED.get(group, ())), **config}

@@ -23,10 +23,10 @@ from fedsim.configuration.choices import (
     CONFIG_NAME,
     GROUPS,
     ChoiceSearchPath,
-    ChoiceSource,
     is_our_search,
     package_of,
 )
+from fedsim.configuration.repeated_run import ChoicesAndRuns
 from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 
 
@@ -95,7 +95,7 @@ class OtherSearchPath(SearchPathPlugin):
 
 def register_sources() -> None:
     """Make Hydra find the choices, and the user's other files."""
-    for plugin in (ChoiceSource, ChoiceSearchPath, OtherFiles, OtherSearchPath):
+    for plugin in (ChoicesAndRuns, ChoiceSearchPath, OtherFiles, OtherSearchPath):
         Plugins.instance().register(plugin)
 
 

@@ -13,12 +13,17 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from hydra.plugins.config_source import ConfigResult
+from omegaconf import OmegaConf
+from typing_extensions import override
+
 from fedsim.configuration.choices import (
     CONFIG_FOLDER,
     CONFIG_NAME,
     EXECUTION,
     OF_CLASS,
     PARTS,
+    ChoiceSource,
     class_settings,
     default_name,
     default_settings,
@@ -26,6 +31,7 @@ from fedsim.configuration.choices import (
     preset,
     read_choice,
 )
+from fedsim.configuration.experiments import for_hydra
 from fedsim.configuration.stored import completed, with_auto_checkpoints
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
@@ -42,6 +48,24 @@ _OF_THE_ORIGINAL = ("out", "overwrite")
 """With these settings, a repetition could replace the run."""
 
 
+class ChoicesAndRuns(ChoiceSource):
+    """Gives Hydra the choices, among whose experiments may be the configuration of a run."""
+
+    @override
+    def load_config(self, config_path: str) -> ConfigResult:
+        result = super().load_config(config_path)
+        if config_path.startswith("experiment/") and (path := self._find(config_path)):
+            result.config = OmegaConf.create(for_hydra(read_experiment(path), _GROUPS, path))
+            if _is_in_run(path) and path.resolve().name == "config.yaml":  # signatures do not cover its comments
+                result.header["package"] = "_global_"
+        return result
+
+
+def _is_in_run(path: Path) -> bool:
+    folder = path.resolve().parent
+    return (folder / MARKER).exists() or is_complete(folder)
+
+
 def read_experiment(path: Path) -> dict[str, Any]:
     """Return the settings of an experiment. The configuration of a run, or a copy of it, also gets choices.
 
@@ -49,7 +73,7 @@ def read_experiment(path: Path) -> dict[str, Any]:
         ConfigError: if the file cannot be read, or its run cannot be repeated.
     """
     written, file = read_settings(path), path.resolve()
-    if (file.parent / MARKER).exists() or is_complete(file.parent):
+    if _is_in_run(path):
         if file.name == "config.yaml":
             try:
                 return _repetition(load(file.parent), is_trusted(file.parent))
@@ -68,7 +92,8 @@ def read_experiment(path: Path) -> dict[str, Any]:
 
 def _repetition(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
     """Return the experiment that repeats a run."""
-    config = completed(_checked_config(run, is_whole_file_signed))
+    config = _checked_config(run)
+    config = completed(config if is_whole_file_signed else _safe_part(config, run))
     strategy = _our_files("strategy").get(_choice("strategy", config["strategy"], run.manifest)[0])
     implied, of_preset = {}, {}
     if strategy and (changes := preset(strategy)):
@@ -82,8 +107,8 @@ def _repetition(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
     return {"defaults": listed, **config}
 
 
-def _checked_config(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
-    """Return the settings that a repetition takes from a run, which may be another person's. Nothing is imported."""
+def _checked_config(run: Run) -> dict[str, Any]:
+    """Return the settings of a run, which must be the plain values of a command."""
     config = {key: each for key, each in with_auto_checkpoints(run.config, run).items() if key not in _OF_THE_ORIGINAL}
     is_of_script = any(dotted.startswith("__main__.") for _, dotted in named_code(config))
     if is_of_script or not (is_command(config) and run.manifest.get("choices")):
@@ -92,8 +117,11 @@ def _checked_config(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
     for key, each in config.items():
         if "${" in str(each) or not (key in plain or (key in _GROUPS and find_setting(each, "_target_"))):
             raise ConfigError(f"{key} is not as a simulation stores it; edit a copy of the file, or give overrides")
-    if is_whole_file_signed:
-        return config
+    return config
+
+
+def _safe_part(config: dict[str, Any], run: Run) -> dict[str, Any]:
+    """Return what may be used of the settings of a run that may be another person's. None of its code is imported."""
     is_own = has_signed_settings(run.config, run.manifest)
     if not is_own and (code := foreign_code(config)):
         raise ConfigError(

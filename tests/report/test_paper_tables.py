@@ -77,7 +77,7 @@ def test_methods_that_misses_keep_from_being_tested_are_tied(groups):
     report = report_of_cases(cases)
     assert not report.reports["0.7"].rankings["time"].is_tested
     assert [[cell[0] for cell in row[1:]] for row in report.overview.rows] == [["*", "*"], ["†", "†"]]
-    assert "the target accuracy" in report.overview.heading
+    assert "accuracy 0.7 (0.7) or 0.75 (0.75)" in report.overview.heading
     assert "wins 1 of 2 seeds, with 1 draw)" in report.verdict[0]
 
 
