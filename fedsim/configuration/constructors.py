@@ -297,6 +297,8 @@ def listed_defaults(dotted: str, key: str, provided: Collection[str] = ()) -> di
     It lacks our ``UNSET`` settings. A command may put the user's class into a choice, whose own setting of such a name
     would otherwise get our default.
     """
+    if key.partition(".")[0] == "optimizer":  # before Hydra reports its `params` as missing
+        reject_bare_optimizer(locate(dotted, key))
     found, constructor = defaults(dotted, key, provided), locate(dotted, key).__init__
     if not is_fedsim(str(getattr(constructor, "__module__", ""))):
         return found

@@ -22,7 +22,8 @@ COMMANDS = [
     *([name, *DIGITS] for name in NAMES if name not in VARIANTS),
     *([name, *settings] for name, settings in SMALLEST.items() if name not in IN_MAIN_MEMORY),
     *(["fedavg", f"local={name}", *DIGITS, *PERSONAL[: 1 + (name == "fedrep")]] for name in choices("local", TESTS)),
-    *(["fedavg", f"optimizer={name}", *DIGITS] for name in choices("optimizer", TESTS)),
+    # This mock loses track of an nn.Parameter, so the tests of TorchOptimizer use the other stand-in.
+    *(["fedavg", f"optimizer={name}", *DIGITS] for name in choices("optimizer", TESTS) if name != "torch"),
     ["fedhyper_cl", *DIGITS],
 ]
 

@@ -18,6 +18,7 @@ from fedsim.strategies.fedbuff import FedBuff
 def test_the_arguments_of_each_dataclass_are_its_fields():
     files = (Path(__file__).parents[2] / "conf").glob("*/*.yaml")
     names = {(yaml.safe_load(each.read_text()) or {}).get("_target_") for each in files} - {None}
+    names.remove("fedsim.optimizers.TorchOptimizer")  # its constructor takes any arguments, and records them
     kinds = list(filter(dataclasses.is_dataclass, map(get_object, names)))
     assert kinds
     for kind in kinds:

@@ -139,6 +139,11 @@ def test_loggers_streams_and_the_global_generator_do_not_count():
     assert hashed(source.replace("?", "a")) == hashed(source.replace("?", "b"))
 
 
+def test_the_state_of_a_loguru_logger_does_not_count():
+    source = "V = type('Logger', (), {'__module__': 'loguru._logger'})(); V.process = ?"
+    assert hashed(source.replace("?", "1")) == hashed(source.replace("?", "2"))
+
+
 @pytest.mark.slow
 def test_another_process_has_the_same_hashes():
     script = f"exec(open({__file__!r}).read()); print(*(hashed(each.replace('?', '1')) for each in VALUES))"

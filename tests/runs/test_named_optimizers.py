@@ -115,6 +115,7 @@ def test_a_study_gives_the_model_of_python(make, flags):
         ("optimizer=rmsprop", "optimizer=torch optimizer.make=torch.optim.RMSprop"),
         ("optimizer=torch.optim.RMSprop", "optimizer=torch optimizer.make=torch.optim.RMSprop"),
         ("optimizer._target_=torch.optim.RMSprop", "optimizer=torch optimizer.make=torch.optim.RMSprop"),
+        ("optimizer=bare", "optimizer=torch optimizer.make=torch.optim.RMSprop"),
         ("optimizer=torch", "optimizer.make"),
         ("optimizer=torch optimizer.make=torch.optim.RMSProp", "RMSprop"),
         ("optimizer=torch optimizer.make=torch.optim.RMSprop optimizer.lr=1", "local.lr=1"),
@@ -122,6 +123,8 @@ def test_a_study_gives_the_model_of_python(make, flags):
     ],
 )
 def test_a_mistake_gets_one_line_with_the_right_form(words, hint, capsys):
+    Path("conf/optimizer").mkdir(parents=True)
+    Path("conf/optimizer/bare.yaml").write_text("_target_: torch.optim.RMSprop\n")
     assert main(["run", *SMALL, *words.split()]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert hint in line

@@ -7,6 +7,7 @@ import pytest
 import torch
 from support import hashes
 from support.gpu_runs import interrupt
+from support.second_device import pool_on_device, second_device
 from torch import nn, optim
 
 import fedsim
@@ -203,6 +204,15 @@ def test_threads_change_no_bit(monkeypatch):
 def test_workers_change_no_bit(make, cluster, no_task_is_short):
     optimizer = TorchOptimizer(make)
     assert hashes(run(optimizer, Halving, pool=RayPool())) == hashes(run(optimizer, Halving))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("middle", [nn.Identity, nn.BatchNorm1d])
+def test_a_second_device_gives_the_same_model(middle):
+    grouped = partial(run, TorchOptimizer(by_marks), problem=lambda: problem_of(middle(6)))
+    with second_device():
+        found = grouped(pool=pool_on_device())
+    torch.testing.assert_close(found.model, grouped().model)
 
 
 class Shorter(LocalSGD):
