@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -51,7 +51,8 @@ class TorchOptimizer(Optimizer):
                 f"optimizer.make={shown}: must be a class such as torch.optim.RMSprop, or a function make(model, lr)"
             )
         if isinstance(make, partial) and not make.args:
-            make, arguments = make.func, make.keywords | arguments
+            arguments = make.keywords | arguments
+            make = make.func
         self.make = make
         for name, value in arguments.items():
             _check_argument(make, name, value)
@@ -73,13 +74,17 @@ class TorchOptimizer(Optimizer):
 
     def _made(self, copies: ModelCopies, parameters: Sequence[nn.Parameter], lr: float) -> list[Any]:
         """Return new optimizers of the parameters."""
-        if inspect.isclass(self.make):
-            made = self.make(list(parameters), lr=lr, **self._arguments())
-        elif "lr" in inspect.signature(self.make).parameters:  # it need not be the second, as in timm
-            made = self.make(copies.module_with(parameters), lr=lr, **self._arguments())
+        first = list(parameters) if inspect.isclass(self.make) else copies.module_with(parameters)
+        accepted = inspect.signature(self.make).parameters
+        if "lr" in accepted or _takes_any(accepted):  # it need not be the second, as in timm
+            made = self.make(first, lr=lr, **self._arguments())
         else:
-            made = self.make(copies.module_with(parameters), lr, **self._arguments())
+            made = self.make(first, lr, **self._arguments())
         return list(made) if isinstance(made, (list, tuple)) else [made]
+
+
+def _takes_any(accepted: Mapping[str, inspect.Parameter]) -> bool:
+    return any(each.kind is each.VAR_KEYWORD for each in accepted.values())
 
 
 def _check_argument(make: Callable[..., Any], name: str, value: Any) -> None:
@@ -88,7 +93,7 @@ def _check_argument(make: Callable[..., Any], name: str, value: Any) -> None:
         raise ConfigError(f"{key}={value}: the learning rate is a setting of the local rule; set local.lr={value}")
     if hasattr(TorchOptimizer, name):
         raise ConfigError(f"{key}={value}: TorchOptimizer uses this name; pass it in a function make(model, lr)")
-    if name not in accepted and not any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
+    if name not in accepted and not _takes_any(accepted):
         others = [each for each in list(accepted)[1:] if each != "lr"]
         raise UnknownKeyError(f"{key}={value}: unknown key for {dotted_name(make)}, {suggest(name, others)}", key)
 
@@ -106,7 +111,7 @@ class TorchSteps:
         self._optimizers = optimizer._made(copies, self._parameters, lr)
         self._check(_setting(optimizer))
         self._lr = torch.tensor(lr, dtype=x.dtype).item()  # rounded like the rates of steps, so that their ratio is 1
-        self.rates = [group.get("lr") for group in self._groups()]
+        self.rates: list[Any] = [group.get("lr") for group in self._groups()]
         """The rate of each group before it is scaled; None for a group without one."""
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -126,8 +131,8 @@ class TorchSteps:
     def step(self, gradient: Tensor, x: Tensor, lr: float) -> Tensor:
         """Return the weights ``[1, d]`` after a step from ``x [1, d]`` with the rate ``lr``."""
         # Views would not do: optimizers change gradients in place and assign `p.data`, and rules change x.
-        pieces = zip(self._parameters, x[0].split(self._sizes), gradient[0].split(self._sizes), strict=True)
-        for parameter, values, part in pieces:
+        weights, parts = torch.split(x[0], self._sizes), torch.split(gradient[0], self._sizes)
+        for parameter, values, part in zip(self._parameters, weights, parts, strict=True):
             parameter.detach().copy_(values.view_as(parameter))
             if parameter.requires_grad:  # `make` may have frozen it
                 parameter.grad = part.view_as(parameter).to(parameter.dtype, copy=True)

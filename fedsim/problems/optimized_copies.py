@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError
 from fedsim.optimizers.from_torch import TorchOptimizer, try_steps
-from fedsim.problems.architectures import with_architecture
+from fedsim.problems.architectures import each_model
 from fedsim.problems.base import Problem
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.frozen import shared_weights
@@ -40,7 +40,7 @@ class OptimizedCopies:
                 f"{len(x)} numbers; take another optimizer, such as adamw"
             )
         parameters = []
-        for original, values in zip(originals, x.detach().split(sizes), strict=True):
+        for original, values in zip(originals, x.detach().split_with_sizes(sizes), strict=True):
             parameters.append(nn.Parameter(values.view(original.shape).clone()))
             copy_marks(original, parameters[-1])
         return parameters
@@ -58,8 +58,8 @@ def try_optimizer(rule: LocalSGD, problem: Problem) -> None:
     """Reject a rule's optimizer of torch, if it has one, that cannot train the model."""
     if not (isinstance(rule.optimizer, TorchOptimizer) and problem.trains):
         return
-    own = with_architecture(problem, rule._architecture)
-    x = own.initial()
-    if own.sharing is not None:
-        x = own.sharing.whole(x)[: own.sharing.parameter_count]
-    try_steps(rule.optimizer, OptimizedCopies(own), x[None], float(np.max(rule.lr)))
+    for own, _ in each_model(problem):
+        x = own.initial()
+        if own.sharing is not None:
+            x = own.sharing.whole(x)[: own.sharing.parameter_count]
+        try_steps(rule.optimizer, OptimizedCopies(own), x[None], float(np.max(rule.lr)))

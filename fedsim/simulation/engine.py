@@ -49,7 +49,6 @@ from fedsim.federation import SERVER, Clients, Gossip, Reply, Timer
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, prepare_rule
-from fedsim.problems.optimized_copies import try_optimizer
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation.accounts import Account, Accounts
 from fedsim.simulation.checkpoints import RestorableRun
@@ -141,7 +140,6 @@ class Simulation(RestorableRun):
         check(parts, "local rules", "optimizers", "running statistics", "narrow models", "architectures")
         for rule in strategy.jobs.values():
             prepare_rule(rule, problem)
-            try_optimizer(rule, problem)
         # Only a prepared rule can state what it sends.
         check(parts, "shared layers", "uploads", "attacks", "noise", "compression", "edges")
         self.edge_of = self._assign_edges()

@@ -25,6 +25,7 @@ from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedhyper import FedHyper
+from fedsim.strategies.fedproto import FedProto
 from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hidenseek import HideNseek
 from fedsim.strategies.lora import LoRA
@@ -46,6 +47,10 @@ def network(*middle):
 def problem_of(*middle, **more):
     data = fedsim.Dataset(X, Y, X, Y, 3, train_ids=torch.arange(40) // 20)
     return fedsim.Classification(data, network(*middle), Natural(), validation=0, **more)
+
+
+def two_architectures():
+    return fedsim.Classification(problem_of().data, [network(), network(nn.Linear(6, 6))], Natural(), client_test=0.2)
 
 
 def step_problem():
@@ -150,6 +155,7 @@ class Halving(FedAvg):
 
 PERSONAL = partial(problem_of, client_test=0.2)
 FEATURES = {
+    "architectures": {"strategy": FedProto, "problem": two_architectures},
     "terms": {"local": {"clip": 0.1, "prox": 0.5, "weight_decay": 0.1}},
     "FedHyper": {"strategy": partial(FedHyper, round_bound=3, step_bound=3)},
     "FedRep": {"rule": partial(FedRep, private_share=0.5), "problem": partial(PERSONAL, private="head")},

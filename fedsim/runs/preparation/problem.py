@@ -10,6 +10,7 @@ from fedsim.core.errors import FedsimError
 from fedsim.core.randomness import Randomness
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.problems.optimized_copies import try_optimizer
 from fedsim.problems.run_needs import Arithmetic, RunNeeds, take_needs
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.loading import load
@@ -60,3 +61,5 @@ def prepare_problem(
         offer_convolutions(problem, strategy)
     if arithmetic.flushes_subnormals:
         flush_subnormals(problem)
+    for rule in strategy.jobs.values():
+        try_optimizer(rule, problem)
