@@ -152,6 +152,13 @@ def test_each_batch_of_an_evaluation_meets_the_same_model(ends_in_training):
     assert run.metrics["found"].iloc[-1] == pytest.approx(float(model(X[TRAIN:] + 5).mean()), abs=1e-5)
 
 
+def test_a_step_that_calls_train_has_the_usual_flops():
+    model = nn.Sequential(nn.Linear(3, 500), nn.BatchNorm1d(500))
+    steps = shrink, lambda model, batch: shrink(model.train(), batch)
+    usual, got = (by_fedsim(problem_of(model, each), system=phones()).events["train_seconds"] for each in steps)
+    assert got.equals(usual)
+
+
 def test_trials_leave_no_trace_in_a_module_that_stays_in_training_mode():
     class Norm(nn.BatchNorm1d):
         def forward(self, x):

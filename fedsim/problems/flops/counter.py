@@ -57,6 +57,8 @@ class FlopCounter:
         self._problem, self._adapters, self._like = problem, adapters, like
         self.uncounted: set[str] = set()
         self._counts: dict[tuple[str, int, int], tuple[int, int]] = {}
+        if isinstance(problem, Supervised) and getattr(gradients_of(problem).flat.call, "enters_training", False):
+            self._sizes = (2, 3, 4)  # such a step keeps BatchNorm in training mode, where one example may fail
 
     def count(self, kind: str = "gradient") -> PassFlops:
         """Return the FLOPs of a kind of pass, as :class:`fedsim.Work` names them."""
