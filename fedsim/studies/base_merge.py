@@ -23,8 +23,8 @@ from fedsim.studies.sections import (
     _settings,
     _vary,
 )
-from fedsim.studies.study import STUDY_KEYS, Grid, Method
-from fedsim.studies.tuned_values import TunedBase, TunedValues
+from fedsim.studies.study import STUDY_KEYS, Grid, Method, TunedBase
+from fedsim.studies.tuned_values import TunedValues
 from fedsim.studies.values import plain
 
 LIKE = "like"
@@ -57,7 +57,7 @@ def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
     if "chosen" in base:
         methods = {label: _method(label, each) for label, each in _mapping("methods", base.get("methods")).items()}
         values = TunedValues(_chosen(base["chosen"], methods), list(scenarios), old_vary)
-        base["tuned_base"] = TunedBase({label: without_like(each) for label, each in methods.items()}, values)
+        base["tuned_base"] = TunedBase({label: without_like(each) for label, each in methods.items()}, values.in_case)
     if "chosen" in base or "chosen" in content or "tuned" not in base:
         chosen = _chosen(base.pop("chosen", None), _mapping("methods", base.get("methods")))
         base["tuned"] = TunedValues({} if "chosen" in content else chosen, list(scenarios), old_vary)

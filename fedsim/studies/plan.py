@@ -138,7 +138,7 @@ class Plan:
         self._name_unused_own()
         self._check_shared()
         self._check_varied_by_base()
-        if untuned := untuned_line(self):
+        if untuned := untuned_line(study, self.composer, lambda each: self.fitted(each, each.points[0]).kept):
             self._warn_now(untuned)
         self._leave_out_replaced()
         self._check_concurrency()

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.core.errors import ConfigError, ListForNumberError
 from fedsim.runs.grouping.cases import Claim, label_in
-
-if TYPE_CHECKING:
-    from fedsim.studies.tuned_values import TunedBase
 
 STUDY_KEYS = (
     "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
@@ -82,6 +79,14 @@ class Method:
             is_list = isinstance(error, ListForNumberError)
             hint = "; to try several values, write the list under the method's grid, or under vary" if is_list else ""
             raise ConfigError(f"method {self.name}: {error}{hint}") from error.__cause__
+
+
+@dataclass(frozen=True)
+class TunedBase:
+    """The methods of a ``chosen.yaml`` by label, and their tuned values, given a label, a scenario and its settings."""
+
+    methods: Mapping[str, Method]
+    values_of: Callable[[str, str, Mapping[str, Any]], Mapping[str, Any]]
 
 
 @dataclass(frozen=True)

@@ -85,13 +85,6 @@ class TunedValues(NamedTuple):
                 )
 
 
-class TunedBase(NamedTuple):
-    """The methods of a ``chosen.yaml`` by label, and their values for its cases."""
-
-    methods: Mapping[str, Method]
-    values: TunedValues
-
-
 def _without(values: Mapping[str, Any], keys: Collection[str]) -> dict[str, Any]:
     names = {key.lstrip("+~") for key in keys}
     return {key: each for key, each in values.items() if key.lstrip("+") not in names}

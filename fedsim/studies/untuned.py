@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 from omegaconf import OmegaConf
 
 from fedsim.configuration.choices import default_name
+from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import merged
-from fedsim.studies.study import Method, Study
-from fedsim.studies.tuned_values import TunedBase
+from fedsim.studies.cases import cases_of
+from fedsim.studies.study import Method, Study, TunedBase
 from fedsim.sweeps.shared_settings import key_of
 
-if TYPE_CHECKING:
-    from fedsim.studies.plan import Plan
 
-
-def untuned_line(plan: Plan) -> str | None:
+def untuned_line(study: Study, composer: Composer, overrides_of: Callable[[Method], Sequence[str]]) -> str | None:
     """Return a warning that names each such method and setting; None if there is none."""
-    if (base := plan.study.tuned_base) is None:
+    if (base := study.tuned_base) is None:
         return None
     found: dict[str, set[str]] = {}
-    for case, alone in plan.cases:
+    for case, alone in cases_of(study):
         for method in alone.methods:
             if method.label not in base.methods and method.label not in alone.variant_layers:
-                found.setdefault(method.label, set()).update(_untuned_keys(plan, base, case.scenario, alone, method))
+                keys = set(_untuned_keys(base, case.scenario, alone, method, composer, overrides_of(method)))
+                found.setdefault(method.label, set()).update(keys - {case.setting})
     if rows := [f"{label} ({', '.join(sorted(keys))})" for label, keys in found.items() if keys]:
         return (
             f"new methods keep defaults where the base has other values: {'; '.join(rows)}. The comparison may be "
@@ -34,14 +32,15 @@ def untuned_line(plan: Plan) -> str | None:
     return None
 
 
-def _untuned_keys(plan: Plan, base: TunedBase, scenario: str, case: Study, method: Method) -> Iterator[str]:
+def _untuned_keys(
+    base: TunedBase, scenario: str, case: Study, method: Method, composer: Composer, overrides: Sequence[str]
+) -> Iterator[str]:
     """Yield the keys that a method leaves to defaults or to the base's shared settings, unlike a method of the base."""
-    overrides = plan.fitted(method, method.points[0]).kept
-    values, choices = plan.composer.settings(overrides)[:2]
-    config, parts = OmegaConf.create(values), plan.composer.parts(overrides)
-    stated = set(map(key_of, [*method.settings, *method.grid_keys, *plan.study.vary, *merged(*case.layers[-2:])]))
+    values, choices = composer.settings(overrides)[:2]
+    config, parts = OmegaConf.create(values), composer.parts(overrides)
+    stated = set(map(key_of, [*method.settings, *method.grid_keys, *merged(*case.layers[-2:])]))
     for other in base.methods.values():
-        tuned = base.values.in_case(other.label, scenario, {**case.settings, **case.budget})
+        tuned = base.values_of(other.label, scenario, {**case.settings, **case.budget})
         for point in other.points:  # with cross-validation, the file keeps its grids
             theirs = {key.lstrip("+"): each for key, each in merged(other.settings, point, tuned).items()}
             strategy = theirs.get("strategy", case.settings.get("strategy", default_name("strategy")))
