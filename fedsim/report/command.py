@@ -101,10 +101,8 @@ def main(
         make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
     )
     if is_whole_study:
-        report = make(directories, warn=warnings.append)
-        names = [name for each in report._outcomes for name in (each.case.label, *each.comparison.groups)]
-        print_by_kind(warnings, names, output.folder and output.folder / "report.md")
-        warnings.clear()
+        report = make(directories, warn=lambda _: None)
+        _print_warnings(report, output.folder)
     else:
         report = make(groups or directories, warnings=warnings, extra_tables=tried)
 
@@ -123,6 +121,11 @@ def main(
         report.print(format)
     _write_and_announce(report, output, drawn, is_whole_study, has_table)
     return 0
+
+
+def _print_warnings(report: Report, folder: Path | None) -> None:
+    labels = [label for each in report._outcomes for label in (each.case.label, *each.comparison.groups)]
+    print_by_kind(report.warnings, labels, folder and folder / "report.md")
 
 
 def _check_output(output: _Delivery, directories: Sequence[str]) -> None:

@@ -60,16 +60,9 @@ def relabelled_cases(
     cases: Sequence[Case], labels: Labels | None, baseline: str | None = None
 ) -> tuple[list[Case], str | None]:
     """Return the cases with new labels of methods and of the varied setting, and the new label of ``baseline``."""
-    if labels and cases and (key := cases[0].setting):
-        text, labels = _split_labels(labels, key)
-        if text is not None:
-            cases = [replace(each, setting_label=check_setting_label(key, text)) for each in cases]
     methods = {name: runs for case in cases for name, runs in case.groups.items()}
-    for value in dict.fromkeys(case.value for case in cases if case.setting and case.value not in methods):
-        text, labels = _split_labels(labels or {}, value)
-        if text is not None:
-            cases = [replace(each, labels={**each.labels, value: check_setting_label(value, text)}) for each in cases]
-    check_value_names(cases)
+    if labels and cases and cases[0].setting:
+        cases, labels = _with_varied_labels(cases, labels, methods)
     names = dict(zip(methods, relabelled(methods, labels), strict=True)) if methods else {}
     renamed = [
         replace(
@@ -81,6 +74,19 @@ def relabelled_cases(
         for each in cases
     ]
     return renamed, baseline if baseline in names.values() else names.get(baseline or "", baseline)
+
+
+def _with_varied_labels(cases: Sequence[Case], labels: Labels, methods: Groups) -> tuple[Sequence[Case], Labels]:
+    """Return the cases with the labels of the varied setting and of its values, and the remaining labels."""
+    text, labels = _split_labels(labels, cases[0].setting)
+    if text is not None:
+        cases = [replace(each, setting_label=check_setting_label(each.setting, text)) for each in cases]
+    for value in dict.fromkeys(case.value for case in cases if case.value not in methods):
+        text, labels = _split_labels(labels, value)
+        if text is not None:
+            cases = [replace(each, labels={**each.labels, value: check_setting_label(value, text)}) for each in cases]
+    check_value_names(cases)
+    return cases, labels
 
 
 def _split_labels(labels: Labels, key: str) -> tuple[str | None, Labels]:
