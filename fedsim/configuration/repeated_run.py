@@ -19,7 +19,6 @@ from typing_extensions import override
 
 from fedsim.configuration.choices import (
     CONFIG_FOLDER,
-    CONFIG_NAME,
     EXECUTION,
     OF_CLASS,
     PARTS,
@@ -34,13 +33,12 @@ from fedsim.configuration.choices import (
 from fedsim.configuration.experiments import for_hydra
 from fedsim.configuration.stored import completed, with_auto_checkpoints
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.errors import ConfigError, FedsimError, warn_once
+from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs.choice_names import chosen_name
 from fedsim.runs.loading import MARKER, is_complete, load
-from fedsim.runs.parts import named_code, sections
+from fedsim.runs.parts import named_code
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_command
-from fedsim.runs.trust import foreign_code, has_signed_settings, is_trusted
 
 _GROUPS = (*PARTS, *EXECUTION)
 
@@ -56,8 +54,6 @@ class ChoicesAndRuns(ChoiceSource):
         result = super().load_config(config_path)
         if config_path.startswith("experiment/") and (path := self._find(config_path)):
             result.config = OmegaConf.create(for_hydra(read_experiment(path), _GROUPS, path))
-            if _is_in_run(path) and path.resolve().name == "config.yaml":  # signatures do not cover its comments
-                result.header["package"] = "_global_"
         return result
 
 
@@ -74,12 +70,12 @@ def read_experiment(path: Path) -> dict[str, Any]:
     """
     written, file = read_settings(path), path.resolve()
     if _is_in_run(path):
-        if file.name == "config.yaml":
+        if file.name == "config.yaml" and not _is_rewritten(written):
             try:
-                return _repetition(load(file.parent), is_trusted(file.parent))
+                return _repetition(load(file.parent))
             except FedsimError as error:
                 raise ConfigError(f"experiment={path}: {error}") from None
-        if is_command(written):
+        if file.name == "config.yaml" or is_command(written):
             written = {key: each for key, each in written.items() if key not in _OF_THE_ORIGINAL}
     if "defaults" in written or not is_command(written):
         return written
@@ -90,16 +86,20 @@ def read_experiment(path: Path) -> dict[str, Any]:
     return {"defaults": listed, **written}
 
 
-def _repetition(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
+def _is_rewritten(written: Mapping[str, Any]) -> bool:
+    """Return whether the user has put choices, as in ``strategy: fedprox``, into the configuration of a run."""
+    return "defaults" in written or any(isinstance(written.get(group), str) for group in _GROUPS)
+
+
+def _repetition(run: Run) -> dict[str, Any]:
     """Return the experiment that repeats a run."""
-    config = _checked_config(run)
-    config = completed(config if is_whole_file_signed else _safe_part(config, run))
+    config = completed(_checked_config(run))
     strategy = _our_files("strategy").get(_choice("strategy", config["strategy"], run.manifest)[0])
     implied, of_preset = {}, {}
     if strategy and (changes := preset(strategy)):
         implied, of_preset = changes.choices, read_settings(strategy)
     listed = []
-    for group in [each for each in _GROUPS if each in config]:
+    for group in [each for each in _GROUPS if find_setting(config, f"{each}._target_")]:
         name, defaults = _choice(group, config[group], run.manifest)
         if name != implied.get(group, default_name(group)):
             listed.append({group: our_name(group, name, Path.cwd())})
@@ -108,34 +108,11 @@ def _repetition(run: Run, is_whole_file_signed: bool) -> dict[str, Any]:
 
 
 def _checked_config(run: Run) -> dict[str, Any]:
-    """Return the settings of a run, which must be the plain values of a command."""
+    """Return the settings of a run, which must be those of a command."""
     config = {key: each for key, each in with_auto_checkpoints(run.config, run).items() if key not in _OF_THE_ORIGINAL}
     is_of_script = any(dotted.startswith("__main__.") for _, dotted in named_code(config))
     if is_of_script or not (is_command(config) and run.manifest.get("choices")):
         raise ConfigError("the run was built from Python objects; to repeat it, run its script or notebook again")
-    plain = read_settings(CONFIG_FOLDER / f"{CONFIG_NAME}.yaml").keys() - {"defaults", "hydra"}
-    for key, each in config.items():
-        if "${" in str(each) or not (key in plain or (key in _GROUPS and find_setting(each, "_target_"))):
-            raise ConfigError(f"{key} is not as a simulation stores it; edit a copy of the file, or give overrides")
-    return config
-
-
-def _safe_part(config: dict[str, Any], run: Run) -> dict[str, Any]:
-    """Return what may be used of the settings of a run that may be another person's. None of its code is imported."""
-    is_own = has_signed_settings(run.config, run.manifest)
-    if not is_own and (code := foreign_code(config)):
-        raise ConfigError(
-            f"was edited, or made by another user or in another folder, and its {code}; if you trust this code, give a "
-            "copy of the file, and a new out="
-        )
-    for group in [each for each in EXECUTION if each in config]:  # the signature of the settings does not cover these
-        section = config[group]
-        ours = [_our_settings(group, name)["_target_"] for name in _our_files(group)]
-        has_our_code = all(each["_target_"] in ours for _, each in sections({group: section}) if "_target_" in each)
-        if not (is_own and has_our_code) or section.get("address"):
-            del config[group]
-            if any(default_settings(group).get(name, each) != each for name, each in section.items()):
-                warn_once(f"{run.path}: its {group} is not repeated; if you need it, give it on the command line")
     return config
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
 from pathlib import Path
@@ -91,15 +90,21 @@ def test_a_run_of_python_objects_is_rejected():
         composed(AGAIN)
 
 
-def test_changed_files_of_a_run_import_no_code():
+def test_an_edited_file_applies_like_any_experiment_but_spares_the_original():
+    first = run(f"{CONVEX} pool.kernel=torch out=first overwrite=true")
+    for strategy, name in ({"_target_": "repeated.Ours"}, "Ours"), ("fedbuff", "FedBuff"):
+        Path("first/config.yaml").write_text(yaml.safe_dump(first.config | {"strategy": strategy, "seed": "${rounds}"}))
+        config, _ = composed(AGAIN)
+        assert config["strategy"]["_target_"].endswith(name)
+        assert (config["seed"], config["pool"]["kernel"]) == (2, "torch")
+        assert (config["out"], config["overwrite"]) == (None, False)
+
+
+def test_an_untrusted_study_imports_no_code_that_a_run_names():
     first = run(f"{CONVEX} out=first")
-    code = {"_target_": "repeated.Ours"}
-    for change in ({"strategy": code}, {"strategy._target_": "repeated.Ours"}, {"hydra": {}}, {"group": "${oc.env:A}"}):
-        Path("first/config.yaml").write_text(yaml.safe_dump(first.config | change))
-        with pytest.raises(ConfigError, match="a copy of the file"):
-            composed(AGAIN)
-    Path("mine.yaml").write_text(yaml.safe_dump(code))
-    Path("first/config.yaml").write_text(yaml.safe_dump(first.config | {"tracker": code}, sort_keys=False))
-    Path("first/manifest.json").write_text(json.dumps(first.manifest | {"choices": {"strategy": "mine"}}))
-    assert composed(AGAIN)[0] == composed(CONVEX)[0]
+    Path("first/config.yaml").write_text(yaml.safe_dump(first.config | {"strategy": {"_target_": "repeated.Ours"}}))
+    for method in "experiment: first/config.yaml", "strategy: a-of-class-repeated.Ours":
+        Path("study.yaml").write_text(f"budget: {{rounds: 1}}\nmethods:\n  A:\n    {method}\n")
+        with pytest.raises(ConfigError, match=r"--trust|repeated\.Ours"):
+            fedsim.compare("study.yaml")
     assert "repeated" not in sys.modules
