@@ -48,7 +48,6 @@ class OldRun:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._accountant: Accountant | None = None
-        self._has_new_flops = False
 
     def is_before(self, *release: int) -> bool:
         """Return whether the run is known to have begun before a release."""
@@ -59,7 +58,6 @@ class OldRun:
         if self.is_before(0, 4):
             clock.prepare_clock(sim, self._run)
         elif self.is_before(0, 11) and _missed_graph_sizes(self._run, sim.problem):
-            self._has_new_flops = True
             prepare_flops(sim)
         else:
             prepare_flops(sim, self._run.path)
@@ -93,12 +91,7 @@ class OldRun:
         if self.is_before(0, 10):
             entries |= dict.fromkeys(_corrected_measures(sim.problem), True)
         if self.is_before(0, 11):
-            cases = {
-                TRIED_STATISTICS: getattr(sim.problem, "_fedsim_restored_buffers", False),
-                SLICED_MASK: getattr(sim.problem, "_fedsim_keeps_channel", False),
-                EQUAL_GRAPHS: self._has_new_flops or EQUAL_GRAPHS in self._run.manifest,
-            }
-            entries |= {case: True for case, applies in cases.items() if applies}
+            entries |= dict.fromkeys(_corrected_steps(self._run, sim.problem), True)
         was_saved_by_0_9 = str(self._run.manifest.get("fedsim")).startswith("0.9.")
         if HIDDEN_SCHEDULE in self._run.manifest or (was_saved_by_0_9 and schedules.had_hidden_schedule(sim)):
             entries[HIDDEN_SCHEDULE] = True
@@ -135,6 +128,16 @@ def _misread_graph(run: Run, sim: Simulation) -> bool:
     if not (isinstance(file, EdgeFile) and file._fedsim_percent_lines):
         return False
     return bool(run.manifest.get("traces", {}).get(type(file).__name__, file.sha256) != file.sha256)
+
+
+def _corrected_steps(run: Run, problem: object) -> list[str]:
+    """Return the special cases of detectors, masks and graphs, which releases before 0.11.0 got wrong."""
+    cases = {
+        TRIED_STATISTICS: getattr(problem, "_fedsim_restored_buffers", False),
+        SLICED_MASK: getattr(problem, "_fedsim_keeps_channel", False),
+        EQUAL_GRAPHS: EQUAL_GRAPHS in run.manifest or _missed_graph_sizes(run, problem),
+    }
+    return [case for case, applies in cases.items() if applies]
 
 
 def _missed_graph_sizes(run: Run, problem: object) -> bool:
