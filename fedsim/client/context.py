@@ -15,7 +15,7 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.optimizers import LayerInputs
-from fedsim.optimizers.from_torch import ModelCopies
+from fedsim.optimizers.base import ModelCopies
 
 
 class TensorSpec(NamedTuple):

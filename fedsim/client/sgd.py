@@ -37,7 +37,6 @@ from fedsim.core.torch_optimizers import reject_bare_optimizer
 from fedsim.core.vectors import Layout, clipping_factors
 from fedsim.optimizers import Optimizer, Schedule
 from fedsim.optimizers.base import Memory
-from fedsim.optimizers.from_torch import TorchOptimizer, TorchSteps
 from fedsim.optimizers.warmup import enable_warmup
 
 MAX_STEPS = 10**9
@@ -413,10 +412,8 @@ class LocalSGD(Overridable, Recorded):
             if "v" in memory:
                 g = self.momentum * memory["v"] + g
             memory["v"] = g
-        if isinstance(self.optimizer, TorchOptimizer):
-            return _torch_step(self.optimizer, self.lr, ctx, x, g, memory)
         if not self.uses_sgd:
-            new = self.optimizer.fused_step(g[: ctx.running], x, memory, ctx.lr)
+            new = self.optimizer._fedsim_step(g[: ctx.running], x, memory, ctx, self.lr)
             if new is not None:
                 return new
             g = self._optimizer_direction(ctx, x, g, memory)
@@ -617,22 +614,7 @@ class LocalSGD(Overridable, Recorded):
 
         If a user has written any of it, the trainer seeds the global random generators for each task.
         """
-        code = [self.optimizer, *training_methods_of(self)]
-        if isinstance(self.optimizer, TorchOptimizer):
-            code.append(self.optimizer.make)
-        return code
-
-
-def _torch_step(
-    optimizer: TorchOptimizer, lr: float | list[float], ctx: Context, x: Tensor, g: Tensor, memory: dict[str, Any]
-) -> Tensor:
-    """Return the parameters after a step of torch's optimizer, which is made at the first step with a new memory."""
-    rate = float(ctx.lr)
-    if "torch" not in memory:
-        unscheduled = _per_client(lr, ctx.clients).item()
-        memory["torch"] = TorchSteps(optimizer, ctx._fedsim_copies, x, unscheduled or rate)
-    steps: TorchSteps = memory["torch"]
-    return steps.step(g, x, rate)
+        return [*self.optimizer._fedsim_code(), *training_methods_of(self)]
 
 
 def rate_of_client(rule: LocalSGD, client: int, round: int) -> float:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.core.arguments import Recorded
@@ -29,6 +30,16 @@ class LayerInputs(NamedTuple):
     """The number of outputs."""
     mean: Tensor
     """The mean input of each client, ``[n, inputs]``."""
+
+
+class ModelCopies(Protocol):
+    """Makes the objects that an optimizer of torch is given. No forward pass uses them."""
+
+    def parameters_at(self, x: Tensor) -> list[nn.Parameter]:
+        """Return new trained parameters with the values ``x [d]``."""
+
+    def module_with(self, parameters: Sequence[nn.Parameter]) -> nn.Module:
+        """Return a copy of the model that has these parameters."""
 
 
 @dataclass
@@ -68,6 +79,16 @@ class Optimizer(Recorded):
             lr: learning rates, ``[n, 1]``.
         """
         return None
+
+    def _fedsim_step(
+        self, gradient: Tensor, x: Tensor, memory: Memory, ctx: Any, local_lr: float | list[float]
+    ) -> Tensor | None:
+        """As :meth:`fused_step`, given the context of the local rule and its setting ``lr``."""
+        return self.fused_step(gradient, x, memory, ctx.lr)
+
+    def _fedsim_code(self) -> list[object]:
+        """Return the objects and functions whose code makes the steps."""
+        return [self]
 
     def flops_per_step(self, layout: Layout) -> float:
         """Return the floating-point operations of the matrix products in :meth:`direction`, for one client."""

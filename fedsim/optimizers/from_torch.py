@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,17 +17,7 @@ from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError, UnknownKeyError, error_text, warn_once
 from fedsim.core.randomness import seeded
 from fedsim.core.vectors import aligned_stack
-from fedsim.optimizers.base import Memory, Optimizer
-
-
-class ModelCopies(Protocol):
-    """Makes the objects that an optimizer of torch is given. No forward pass uses them."""
-
-    def parameters_at(self, x: Tensor) -> list[nn.Parameter]:
-        """Return new trained parameters with the values ``x [d]``."""
-
-    def module_with(self, parameters: Sequence[nn.Parameter]) -> nn.Module:
-        """Return a copy of the model that has these parameters."""
+from fedsim.optimizers.base import Memory, ModelCopies, Optimizer
 
 
 class TorchOptimizer(Optimizer):
@@ -68,6 +58,21 @@ class TorchOptimizer(Optimizer):
     @override
     def direction(self, gradient: Tensor, x: Tensor, memory: Memory) -> Tensor:
         raise ConfigError("local.optimizer=TorchOptimizer: has no direction(); call the rule's apply_gradient()")
+
+    @override
+    def _fedsim_step(
+        self, gradient: Tensor, x: Tensor, memory: dict[str, Any], ctx: Any, local_lr: float | list[float]
+    ) -> Tensor:
+        rate = float(ctx.lr)
+        if "torch" not in memory:
+            unscheduled = local_lr[ctx.clients[0]] if isinstance(local_lr, list) else local_lr
+            memory["torch"] = TorchSteps(self, ctx._fedsim_copies, x, float(unscheduled) or rate)
+        steps: TorchSteps = memory["torch"]
+        return steps.step(gradient, x, rate)
+
+    @override
+    def _fedsim_code(self) -> list[object]:
+        return [self, self.make]
 
     def _arguments(self) -> dict[str, Any]:
         return {name: value for name, value in own_attributes(self).items() if name != "make"}

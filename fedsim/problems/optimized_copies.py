@@ -20,7 +20,7 @@ __all__: list[str] = []
 
 
 class OptimizedCopies:
-    """The :class:`~fedsim.optimizers.from_torch.ModelCopies` of a problem. Without a module, they are a list."""
+    """The :class:`~fedsim.optimizers.base.ModelCopies` of a problem. Without a module, they are a list."""
 
     def __init__(self, problem: Problem) -> None:
         self._problem = problem

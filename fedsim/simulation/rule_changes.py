@@ -32,7 +32,6 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.evidence import evidence_in
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.special_cases import CHANGED_PENALTY
-from fedsim.optimizers import TorchOptimizer
 from fedsim.simulation.state import RunState
 from fedsim.simulation.submodels import job_of
 from fedsim.strategy import Strategy
@@ -174,7 +173,7 @@ class RuleChanges:
             except ConfigError as error:
                 raise ConfigError(f"{error} (changed after {sim.round} rounds)") from None
         # Tasks share a stack only if they have the same numbers.
-        may_read_all = rule.trains_at_dispatch or has_users_code or isinstance(rule.optimizer, TorchOptimizer)
+        may_read_all = rule.trains_at_dispatch or has_users_code or rule.optimizer.needs_model_parameters
         self.numbers[job] = numbers if may_read_all else unplanned(numbers)
 
     def _warn_of_other_changes(self, sim: RunState) -> None:
