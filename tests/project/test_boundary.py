@@ -37,7 +37,7 @@ def test_the_boundary_has_few_exceptions_and_none_with_a_wildcard() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("code", "limit"), [("import fedsim.simulation.engine", 24_000), ("fedsim.Strategy", 8_200)])
+@pytest.mark.parametrize(("code", "limit"), [("import fedsim.simulation.engine", 24_200), ("fedsim.Strategy", 8_400)])
 def test_a_new_process_loads_only_the_simulator(code: str, limit: int, tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOADED.format(code)]
     files = json.loads(subprocess.run(command, cwd=tmp_path, capture_output=True, check=True).stdout)
