@@ -107,8 +107,6 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         raise ConfigError(f"{key}={section}: must have a _target_; `fedsim list {key}` shows the choices")
     dotted, target_key = str(section["_target_"]), f"{key}._target_"
     accepted, target = parameters(dotted, target_key), locate(dotted, target_key)
-    if key == "optimizer":
-        reject_bare_optimizer(target)
     accepts_all = dotted in TORCH_OPTIMIZER or any(each.kind is each.VAR_KEYWORD for each in accepted.values())
     hints = _hints_of(target)
     # Commands and files of earlier releases put other classes into choices that have gained these settings since.
@@ -118,9 +116,7 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         if name == "_target_":
             continue
         if name in provided or (name not in accepted and not accepts_all):
-            hint = suggest(name, accepted.keys() - set(provided))
-            if key == "strategy" and is_fedsim(dotted) and (meant := usual_keys(name)) and f"{key}.{name}" not in meant:
-                hint = f"did you mean {' or '.join(map(with_remarks, meant))}?"
+            hint = _key_hint(name, accepted.keys() - set(provided), key, dotted)
             raise UnknownKeyError(f"{key}.{name}={value}: unknown key, {hint}", f"{key}.{name}")
         if name == "slot" and isinstance(value, int | float) and dotted == "fedsim.devices.availability.Cyclic":
             # By this class of error, sweeps and studies leave out the seconds that are meant for other models.
@@ -128,6 +124,12 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         if name in hints:
             checked[name] = convert(f"{key}.{name}", value, hints[name])
     return checked
+
+
+def _key_hint(name: str, known: Collection[str], key: str, dotted: str) -> str:
+    if key == "strategy" and is_fedsim(dotted) and (meant := usual_keys(name)) and f"{key}.{name}" not in meant:
+        return f"did you mean {' or '.join(map(with_remarks, meant))}?"
+    return suggest(name, known)
 
 
 def _hints_of(target: Any) -> Mapping[str, Any]:
@@ -191,7 +193,7 @@ def locate(dotted: str, key: str) -> Any:
     check_import(dotted, key)
     if (given := given_object(dotted)) is not None:
         _note_numbers()
-        return given
+        return _for_key(given, key)
     module_name, _, name = dotted.rpartition(".")
     if not module_name:
         raise CodeError(f"{key}={dotted}: must be module.Name")
@@ -226,7 +228,13 @@ def locate(dotted: str, key: str) -> Any:
         raise CodeError(f"{key}={dotted}: {module_name} has no '{name}', {suggest(name, names)}")
     if not is_fedsim(module_name):
         _note_numbers()
-    return getattr(module, name)
+    return _for_key(getattr(module, name), key)
+
+
+def _for_key(found: Any, key: str) -> Any:
+    if key == "optimizer._target_":  # otherwise the error would be that its `params` are missing
+        reject_bare_optimizer(found)
+    return found
 
 
 def _note_numbers() -> None:
@@ -297,8 +305,6 @@ def listed_defaults(dotted: str, key: str, provided: Collection[str] = ()) -> di
     It lacks our ``UNSET`` settings. A command may put the user's class into a choice, whose own setting of such a name
     would otherwise get our default.
     """
-    if key.partition(".")[0] == "optimizer":  # before Hydra reports its `params` as missing
-        reject_bare_optimizer(locate(dotted, key))
     found, constructor = defaults(dotted, key, provided), locate(dotted, key).__init__
     if not is_fedsim(str(getattr(constructor, "__module__", ""))):
         return found

@@ -16,7 +16,7 @@ from fedsim.report.formats import _inert, _inert_value, _raw
 from fedsim.report.latex import Cell, PaperTable
 from fedsim.report.measures import COSTS, OWN, WORDS
 from fedsim.report.overview import SIMULATED_FIFTH, goal_text, p_text, pair_text
-from fedsim.report.paper import Outcome, _capital
+from fedsim.report.paper import Outcome, _capital, with_cases
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _name, _names
 from fedsim.runs.grouping.ranking import Ranking
@@ -132,7 +132,7 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
         sections: dict[str, list[Sequence[Cell]]] = {}
         for each in own:
             sections.setdefault(each.outcome.case.scenario, []).extend(_rows(each))
-        setting, titles = own[0].outcome.case.setting_name, " or ".join(dict.fromkeys(each.title for each in own))
+        setting, titles = own[0].outcome.case.setting_name, _titles(own)
         kind = " or ".join(dict.fromkeys(map(_kind, own)))
         family = "one method in one scenario" if any(sections) else "one method"
         caption = (
@@ -145,6 +145,12 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
         columns, above = ["Method", setting, _capital(kind), "Wins", "p"], dict.fromkeys((2, 3, 4), "against best")
         tables.append(PaperTable(name, caption, columns, sections, above=above, keys=2))
     return tables
+
+
+def _titles(found: Sequence[Ablation]) -> str:
+    """Return the measures of one table, with their scenarios if they differ."""
+    titles = {each.outcome.case.label: each.title for each in found}
+    return with_cases([each.outcome for each in found], lambda outcome: titles[outcome.case.label])
 
 
 def _table_name(ablation: Ablation) -> str:

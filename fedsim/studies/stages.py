@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
+from fedsim.core.repeats import counting_repeats
 from fedsim.report.choice import NO_VALUES, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.report.warning_kinds import print_by_kind
@@ -115,7 +116,8 @@ class Stages:
             FedsimError: if no method has a complete run, or stopped runs remain.
         """
         try:
-            return self._run(given)
+            with counting_repeats():
+                return self._run(given)
         finally:
             self.print_held(has_report=False)
 

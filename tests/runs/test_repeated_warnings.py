@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.core.errors import warn_once
-from fedsim.core.repeats import print_for_a_run
+from fedsim.core.repeats import counting_repeats, print_for_a_run
 from fedsim.strategies.fedavg import FedAvg
 
 CODE = """import warnings
@@ -79,3 +79,12 @@ def test_the_processes_of_both_stages_of_a_study_print_each_warning_once(capsys,
     assert printed.count("UserWarning: of a library") == 1
     for part in ("examples to no client", "local.slip=2", "examples are held out"):
         assert [text.count(part) for text in (printed, *logs)] == [1] * 4
+
+
+def test_a_study_counts_the_warnings_that_have_other_numbers(capsys):
+    with counting_repeats():
+        for clients in (2, 3, 4):
+            print_for_a_run(f"{clients} clients have no examples", verbose=False)
+    first, count = capsys.readouterr().err.splitlines()
+    assert first == "2 clients have no examples"
+    assert count.startswith("Further warnings (2)")

@@ -277,7 +277,7 @@ def test_scaffold_stores_the_mean_of_the_gradients_under_any_optimizer() -> None
     [
         (lambda: LocalSGD(momentum=0.5, optimizer=AdamW()), r"local\.momentum=0\.5: must be 0 with AdamW"),
         (lambda: LocalSGD(keep_optimizer=True), r"local\.keep_optimizer=true: has no effect with SGD"),
-        (lambda: LocalSGD(optimizer=torch.optim.SGD), r"local\.optimizer=.*must be an object of fedsim\.optimizers"),
+        (lambda: LocalSGD(optimizer="sgd"), r"local\.optimizer=.*must be an object of fedsim\.optimizers"),
         (lambda: AfaCd(LocalSGD(optimizer=AdamW())), r"local\.optimizer=AdamW: must be SGD, clients upload their mean"),
         (lambda: FedAvgMomentum(LocalSGD(optimizer=Nesterov())), r"local\.optimizer=Nesterov: must be SGD, g is comp"),
     ],
