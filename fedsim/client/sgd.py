@@ -182,7 +182,10 @@ class LocalSGD(Overridable, Recorded):
                 )
         elif self.momentum:
             name = type(self.optimizer).__name__
-            raise ConfigError(f"local.momentum={self.momentum}: must be 0 with {name}, which has its own formula")
+            raise ConfigError(
+                f"local.momentum={self.momentum}: must be 0 with {name}, which has its own formula; if it takes a "
+                "momentum, set optimizer.momentum"
+            )
         elif self.keep_optimizer and self.optimizer.needs_model_parameters:
             raise ConfigError(
                 "local.keep_optimizer=true: clients cannot keep the state of a TorchOptimizer; leave it out, or take "

@@ -107,7 +107,7 @@ def check_settings(section: Any, key: str, provided: Collection[str] = ()) -> di
         raise ConfigError(f"{key}={section}: must have a _target_; `fedsim list {key}` shows the choices")
     dotted, target_key = str(section["_target_"]), f"{key}._target_"
     accepted, target = parameters(dotted, target_key), locate(dotted, target_key)
-    accepts_all = dotted in TORCH_OPTIMIZER or any(each.kind is each.VAR_KEYWORD for each in accepted.values())
+    accepts_all = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
     hints = _hints_of(target)
     # Commands and files of earlier releases put other classes into choices that have gained these settings since.
     later = [each for each in UNHASHED_SETTINGS.get(key, {}).items() if each[0] not in accepted]
@@ -263,7 +263,9 @@ def parameters(dotted: str, key: str) -> Mapping[str, inspect.Parameter]:
     """
     target = locate(dotted, key)
     try:
-        return _constructor_parameters(target) if inspect.isclass(target) else signature(target).parameters
+        if inspect.isclass(target) and dotted not in TORCH_OPTIMIZER:  # its further arguments are not for its base
+            return _constructor_parameters(target)
+        return signature(target).parameters
     except (TypeError, ValueError):  # not callable, or written in C without a signature
         raise CodeError(f"{key}={dotted}: must be a class or function with a signature") from None
 

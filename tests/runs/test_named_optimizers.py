@@ -86,6 +86,19 @@ def test_no_other_name_is_trusted(settings):
     assert "not part of fedsim" in foreign_code({"optimizer": section | settings})
 
 
+@pytest.mark.slow
+def test_a_sweep_takes_fixed_arguments():
+    assert main(["run", "-m", *command("torch.optim.RMSprop")[1:], "seed=0,1"]) == 0
+    (first,) = (each for each in fedsim.load("run") if each.seed == 0)
+    assert difference(first.model, expected_model()) == 0
+
+
+def test_another_optimizer_inherits_no_arguments():
+    assert main(command("torch.optim.RMSprop")) == 0
+    assert main(["run", "experiment=run/config.yaml", "optimizer=sgd", "out=again"]) == 0
+    assert fedsim.load("again").config["optimizer"].keys() == {"_target_"}
+
+
 def write_study(make):
     Path("study.yaml").write_text(
         "settings: {problem: quadratic, clients: 4, cohort: 2, local.lr: 0.01}\nbudget: {rounds: 3}\nseeds: [0]\n"
