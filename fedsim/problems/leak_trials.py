@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
@@ -46,6 +46,27 @@ def naming_leaks(module: nn.Module, batch: Batch, examples: object) -> Iterator[
         raise ConfigError(line if changed else f"{error}{remedy_if_frozen(module)}") from None
     if line:
         warn_once(line)
+
+
+def warn_of_averaged_buffer(module: nn.Module, batch: Batch, changed_buffers: Collection[str]) -> None:
+    """Warn of a moving average in a buffer that starts as a copy of a weight. Other trials take it for a constant."""
+    weights = [each for each in module.parameters() if each.requires_grad and not is_lazy(each)]
+    moving: Collection[str] = ()
+    with suppress(Exception):  # other trials report the errors
+        constants = {name: each for name, each in module.named_buffers() if name not in changed_buffers}
+        copies = [name for name, each in constants.items() if any(map(each.equal, weights))]
+        if copies and has_own_code(module, batch._loss):
+            with restoring(module, batch._loss.function), seeded(0), torch.no_grad():
+                move_weights(weights)
+                batch.forward(train_mode(module))  # a mere cache of the weights changes only in this call
+                values = {name: module.get_buffer(name).clone() for name in copies}
+                batch.forward(module)
+                moving = changed_tensors(module, values)
+    if moving:
+        warn_once(
+            f"model: training changes the buffer {min(moving)}, which then passes from client to client; make it an "
+            "nn.Parameter, and update and use it under torch.no_grad(), so that it is averaged"
+        )
 
 
 def remedy_if_frozen(module: nn.Module) -> str:

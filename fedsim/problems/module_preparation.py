@@ -22,7 +22,7 @@ from fedsim.problems.form_choice import FormChoice
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.head import private_parameters
-from fedsim.problems.leak_trials import naming_leaks
+from fedsim.problems.leak_trials import naming_leaks, warn_of_averaged_buffer
 from fedsim.problems.models import Model
 from fedsim.problems.module_warnings import (
     how_to_keep_labels,
@@ -129,6 +129,7 @@ def try_module(
         if shape == (data.classes,) and (remedy := how_to_keep_labels(module, batch, data)):
             raise TrialError(f"{error}; {remedy}") from error.__cause__
         raise
+    warn_of_averaged_buffer(module, batch, effects.changed_buffers)
     if is_sequence:
         check_targets_unseen(module, call, *_labelled_trial(train_x, data), goes_on=problem._reading.goes_on)
     if call.own_loss:

@@ -89,6 +89,27 @@ def shrink(model, batch):
     return model(batch).square().mean()
 
 
+def test_a_moving_average_in_a_buffer_is_named_with_a_remedy(caplog):
+    def tracking(share, kind):
+        def step(model, batch):
+            if model.training:
+                with torch.no_grad():
+                    model.average.lerp_(model.weight, share)
+            return model(batch).square().mean()
+
+        start = nn.Linear(X.shape[1], 2)
+        start.average = kind(start.weight.detach().clone())
+        return start, step
+
+    start, step = tracking(0.1, nn.Parameter)
+    assert_same_weights(by_step(start, step), by_loop(start, X, step))
+    for share in (0.0, 1.0):  # a constant anchor, and a cache
+        by_step(*tracking(share, nn.Buffer))
+    assert not warnings_in(caplog)
+    by_step(*tracking(0.1, nn.Buffer))
+    assert "the buffer average" in warnings_in(caplog)[0]
+
+
 def test_a_frozen_moving_average_is_named_with_a_remedy(caplog, monkeypatch):
     start = Averaged(is_frozen=False)
     assert_same_weights(by_step(start, shrink), by_loop(start, X, shrink))

@@ -94,10 +94,13 @@ class NamedMetric:
             if not (are_masks and self.name in OVERLAPS):
                 return outputs, targets
             pairs = [self._converted(outputs, targets)]
-        elif self.name in OVERLAPS:
+        elif self.name in OVERLAPS and all(isinstance(each, Tensor) for each in (*outputs, *targets)):
             pairs = [self._converted(output[None], mask[None]) for output, mask in zip(outputs, targets, strict=True)]
         else:
-            raise ConfigError("needs tensors as 'outputs' and 'targets'; lists are for dice, iou and your own metrics")
+            raise ConfigError(
+                "needs tensors as 'outputs' and 'targets'; lists are for dice, iou and your own metrics, and dice and "
+                "iou need a mask in each entry"
+            )
         count: Any = METRICS[self.name].summary
         return list(starmap(count, pairs)), [choices_of(None, masks) for _, masks in pairs]
 

@@ -49,7 +49,9 @@ class StepCall(ModuleCall):
             raise ConfigError("problem.step: is no loss of outputs, as this method needs; take problem=classification")
         returned = self.returned(module, inputs, targets)
         entries = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
-        loss = entries.pop("loss", None)
+        if "loss" not in entries:
+            raise TypeError(f"must return the loss as a tensor, or a mapping with it as 'loss', got {list(entries)}")
+        loss = entries.pop("loss")
         if not isinstance(loss, Tensor):
             raise TypeError(
                 f"must return the loss as a tensor, or a mapping with it as 'loss', got {type(loss).__name__}"
