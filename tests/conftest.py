@@ -34,8 +34,9 @@ are not ``long``."""
 LOCAL_RAY = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # the loopback interface only, also on Linux
     "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_TQDM_PATCH_PRINT": "0",  # or the first line that a worker prints replaces `print` for all later tests
 }
-"""Ray reads these variables when it is imported."""
+"""Ray reads some of these variables when it is imported."""
 
 KEEP_CLUSTER = pytest.StashKey[bool]()
 """Whether the next test needs the cluster, too."""
