@@ -272,7 +272,10 @@ def test_invariants_hold_where_features_meet(number: int, tmp_path: Path) -> Non
 @pytest.mark.xdist_group("pairs")
 @pytest.mark.parametrize(
     ("count", "least_pairs", "least_neutral"),
-    [(len(QUICK_STRATEGIES), 160, 15), pytest.param(len(STRATEGY_OF_CASE), 650, 20, marks=pytest.mark.slow)],
+    [
+        (len(QUICK_STRATEGIES), 160, 15),
+        pytest.param(len(STRATEGY_OF_CASE), 650, 20, marks=[pytest.mark.slow, pytest.mark.long]),
+    ],
 )
 def test_the_cases_that_run_have_every_value_and_many_pairs(count: int, least_pairs: int, least_neutral: int) -> None:
     """Rejected values are left out of a case, so a check that rejects too much would make the tests above empty."""

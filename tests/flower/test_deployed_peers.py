@@ -185,6 +185,7 @@ def test_each_site_evaluates_the_mean_model_and_its_own(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.xdist_group("older nodes")
 def test_an_older_node_trains_as_a_peer_and_evaluates_only_the_mean_model(tmp_path, caplog):
     old = deployed(use_releases(with_test_files(tmp_path / "old"), "0.7.0", "0.8.0"))

@@ -89,6 +89,7 @@ def test_a_users_class_keeps_a_setting_whose_default_is_another(name, monkeypatc
 @pytest.mark.slow
 @pytest.mark.xdist_group("older nodes")
 class TestRealCode:
+    @pytest.mark.long
     def test_sites_train_as_todays(self, tmp_path):
         cases = ["strategy=scaffold", "compression=topk", "group=mine"], ["strategy=fedbuff", "schedule=step"]
         for release in OLDER:

@@ -187,6 +187,7 @@ class Talk(fedsim.LocalSGD):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.xdist_group("ray")
 def test_a_private_ray_starts_under_uv_and_shows_the_output_of_clients(tmp_path: Path) -> None:
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "paper"\nversion = "0.1"\n')

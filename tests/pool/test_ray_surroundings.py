@@ -112,6 +112,7 @@ def test_workers_have_the_settings_and_modules_of_the_script(modules: list[Any],
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_variable_that_cannot_be_sent_comes_from_the_file_or_is_an_error(modules: list[Any]) -> None:
     def factor(name: str) -> float:
         import flat_settings

@@ -352,6 +352,7 @@ def test_code_of_a_model_runs_only_if_it_is_trusted(capfd):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_hashes():
     on_ray = assembled("gpt2", "model.lora=2 pool=ray pool.workers=1", "on_ray").run()

@@ -48,8 +48,13 @@ def names_in(release: Path) -> list[str]:
 
 
 def releases_with(folder: str, *more: str) -> list[Any]:
+    """Return the releases that have stored the folder. All but the oldest and the newest are left to ``make slow``."""
     found = [each for each in RELEASES if folder in stored_folders(each.name)]
-    return [pytest.param(each, *more, id="-".join([each.name, *more])) for each in found]
+    cases = []
+    for each in found:
+        marks = [pytest.mark.long] if each in found[1:-1] else []
+        cases.append(pytest.param(each, *more, id="-".join([each.name, *more]), marks=marks))
+    return cases
 
 
 def stored(slow: bool) -> list[Any]:
@@ -242,6 +247,7 @@ def test_a_stored_architecture_predicts_with_its_weights() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", releases_with("complete"), indirect=True)
 def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", "complete"]) == 0
     assert "left out" not in capsys.readouterr().err

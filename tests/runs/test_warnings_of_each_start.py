@@ -103,6 +103,7 @@ def test_each_cell_and_each_log_get_each_warning_once(start, tmp_path, capsys, m
     check_two_cells(start, tmp_path, capsys, monkeypatch)
 
 
+@pytest.mark.long
 def test_so_they_do_from_the_node_of_a_cluster(cluster, tmp_path, capsys, monkeypatch):
     check_two_cells(node, tmp_path, capsys, monkeypatch)
 

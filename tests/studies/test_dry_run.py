@@ -124,6 +124,7 @@ def test_a_larger_budget_and_overwrite():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_counts_that_depend_on_the_tuning_are_bounds():
     def tuned(rates, **tuning):
         return STUDY | {"methods": {"Ours": OURS | {"grid": {"local.lr": rates}}}, "tuning": tuning}

@@ -557,6 +557,7 @@ def test_a_deployment_is_the_simulation(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_bits(tmp_path: Path) -> None:
     for name in METHODS:
