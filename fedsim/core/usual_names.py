@@ -75,7 +75,15 @@ USUAL_METHODS = {
 }
 """Overrides by a pattern of a method's letters. Empty if fedsim lacks the method, but has one with a similar name."""
 
-USUAL_CHOICES = {"strategy": USUAL_METHODS, "data": {"fmnist": ["data=fashion_mnist"]}}
+USUAL_DATA = {
+    "fmnist": ["data=fashion_mnist"],
+    "tinyimagenet(200)?|cinic(10)?": ["data=image_folder data.path=FOLDER"],
+    "celeba": ["data=leaf data.path=FOLDER data.images=IMAGES data.size=84"],
+    "sent(iment)?140": ["data=leaf data.path=FOLDER data.item=4 data.length=140 (with your own model for texts)"],
+}
+"""Overrides by a pattern of a data set's letters."""
+
+USUAL_CHOICES = {"strategy": USUAL_METHODS, "data": USUAL_DATA}
 
 _FILLERS = {"n", "num", "number", "of", "the", "in", "total", "name", "type", "use", "using"}
 _SYNONYMS = {
