@@ -129,7 +129,7 @@ ADDED_AFTER: dict[str, dict[str, str]] = {
     "0.7.0": {},
     "0.8.0": {"availability": "trace_bernoulli"},
     "0.9.0": {"problem": "step", "topology": "barabasi_albert erdos_renyi random_regular torus watts_strogatz"},
-    "0.10.0": {"optimizer": "torch"},
+    "0.10.0": {"model": "resnet18 resnet20 vgg11", "optimizer": "torch"},
 }
 """Names by group, by the last release that lacked them. Until then, a user's file could have such a name. A test
 derives them from ``tests/releases/*/choices.txt``."""
@@ -144,3 +144,6 @@ LAST_WITHOUT = {
 
 LATER_CHOICES = set(LAST_WITHOUT)
 """Group and name of each choice whose place a user's file may take."""
+
+LATER_STUDIES = {"cifar10_lenet"}
+"""The included studies whose name, as a ``base``, meant a user's file in an earlier release."""

@@ -263,17 +263,100 @@ class ResNet18Gn(Recorded, Model):
             layers = [*_convolution(channels, 64, 7, 2, self.groups), nn.ReLU(), nn.MaxPool2d(3, 2, padding=1)]
         else:
             layers = [*_convolution(channels, 64, 3, 1, self.groups), nn.ReLU()]
-        inputs = 64
-        for width, stride in ((64, 1), (128, 2), (256, 2), (512, 2)):
-            layers += [_Residual(inputs, width, stride, self.groups), _Residual(width, width, 1, self.groups)]
-            inputs = width
-        return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, outputs))
+        return _resnet(layers, (64, 128, 256, 512), 2, self.groups, outputs)
+
+
+_GROUPS = {"batch": None, "group": 2}
+"""The groups of GroupNorm for each value of ``model.norm``, as in Hsieh et al. 2020. None stands for BatchNorm."""
+
+
+class ResNet18(Recorded, Model):
+    """ResNet-18 for small images: a 3x3 convolution, and two residual blocks each with 64, 128, 256 and 512 channels.
+
+    The model has 11,173,962 parameters for three input channels and 10 classes. With GroupNorm it is the default form
+    of :class:`ResNet18Gn`. Source: He et al. 2016 (arXiv:1512.03385), with the first layer of their section 4.2.
+
+    Args:
+        norm: ``batch`` for BatchNorm, or ``group`` for GroupNorm with two groups.
+    """
+
+    def __init__(self, norm: str = "batch") -> None:
+        self.norm = check_choice("norm", norm, _GROUPS)
+
+    @override
+    def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
+        channels, _, _ = _check_image("resnet18", shape, minimum=8)
+        groups = _GROUPS[self.norm]
+        stem = [*_convolution(channels, 64, 3, 1, groups), nn.ReLU()]
+        return _resnet(stem, (64, 128, 256, 512), 2, groups, outputs)
+
+
+class ResNet20(Recorded, Model):
+    """ResNet-20: a 3x3 convolution, and three residual blocks each with 16, 32 and 64 channels.
+
+    The two shortcuts that change the shape are 1x1 convolutions with a norm (option B), so the model has 272,474
+    parameters for three input channels and 10 classes. Source: He et al. 2016 (arXiv:1512.03385), section 4.2, where
+    these shortcuts pad with zeros instead (option A, 269,722 parameters).
+
+    Args:
+        norm: ``batch`` for BatchNorm, or ``group`` for GroupNorm with two groups.
+    """
+
+    def __init__(self, norm: str = "batch") -> None:
+        self.norm = check_choice("norm", norm, _GROUPS)
+
+    @override
+    def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
+        channels, _, _ = _check_image("resnet20", shape, minimum=8)
+        groups = _GROUPS[self.norm]
+        stem = [*_convolution(channels, 16, 3, 1, groups), nn.ReLU()]
+        return _resnet(stem, (16, 32, 64), 3, groups, outputs)
+
+
+class Vgg11(Recorded, Model):
+    """VGG-11 for small images: eight 3x3 convolutions with a norm, five max-pooling layers, and one linear layer.
+
+    The model has 9,231,114 parameters for three input channels and 10 classes. It is made for 32x32 pixels. For other
+    sizes, pooling rounds up, and the last feature map is averaged. Source: Simonyan and Zisserman 2015
+    (arXiv:1409.1556), configuration A, in the variant of github.com/kuangliu/pytorch-cifar.
+
+    Args:
+        norm: ``batch`` for BatchNorm, or ``group`` for GroupNorm with two groups.
+    """
+
+    def __init__(self, norm: str = "batch") -> None:
+        self.norm = check_choice("norm", norm, _GROUPS)
+
+    @override
+    def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
+        channels, _, _ = _check_image("vgg11", shape, minimum=8)
+        layers: list[nn.Module] = []
+        for stage in ((64,), (128,), (256, 256), (512, 512), (512, 512)):
+            for width in stage:
+                layers += [nn.Conv2d(channels, width, 3, padding=1), _norm(width, _GROUPS[self.norm]), nn.ReLU()]
+                channels = width
+            layers.append(nn.MaxPool2d(2, ceil_mode=True))
+        return _Vgg(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, outputs))
+
+
+class _Vgg(nn.Sequential):
+    """A run gives this class Winograd's algorithm by default, which a user's ``Sequential`` does not get."""
+
+
+def _resnet(stem: list[nn.Module], widths: Sequence[int], blocks: int, groups: int | None, outputs: int) -> nn.Module:
+    """Return the stem, ``blocks`` residual blocks of each width, and the head. A new width halves the image."""
+    layers, channels = list(stem), widths[0]
+    for width in widths:
+        for _ in range(blocks):
+            layers.append(_Residual(channels, width, 1 if width == channels else 2, groups))
+            channels = width
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, outputs))
 
 
 class _Residual(nn.Module):
     """Adds the result of two 3x3 convolutions to the input. If shapes differ, a 1x1 convolution adapts the input."""
 
-    def __init__(self, channels: int, width: int, stride: int, groups: int) -> None:
+    def __init__(self, channels: int, width: int, stride: int, groups: int | None) -> None:
         super().__init__()
         first = _convolution(channels, width, 3, stride, groups)
         self.body = nn.Sequential(*first, nn.ReLU(), *_convolution(width, width, 3, 1, groups))
@@ -287,10 +370,14 @@ class _Residual(nn.Module):
         return relu(self.body(x) + self.shortcut(x))
 
 
-def _convolution(channels: int, width: int, size: int, stride: int, groups: int) -> list[nn.Module]:
-    """A convolution from ``channels`` to ``width`` channels with kernels of ``size``, followed by GroupNorm."""
+def _convolution(channels: int, width: int, size: int, stride: int, groups: int | None) -> list[nn.Module]:
+    """A convolution from ``channels`` to ``width`` channels with kernels of ``size``, followed by a norm."""
     convolution = nn.Conv2d(channels, width, size, stride=stride, padding=size // 2, bias=False)
-    return [convolution, nn.GroupNorm(groups, width)]
+    return [convolution, _norm(width, groups)]
+
+
+def _norm(width: int, groups: int | None) -> nn.Module:
+    return nn.BatchNorm2d(width) if groups is None else nn.GroupNorm(groups, width)
 
 
 def _check_image(name: str, shape: tuple[int, ...], minimum: int) -> tuple[int, int, int]:

@@ -12,7 +12,7 @@ from torch.nn.functional import conv2d
 import fedsim
 from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, Iid
-from fedsim.problems.models import Cnn, LeNet, ResNet18Gn
+from fedsim.problems.models import Cnn, LeNet, ResNet18, ResNet18Gn, ResNet20, Vgg11
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -29,6 +29,9 @@ def count(module: nn.Module) -> int:
         (ResNet18Gn(), (3, 32, 32), 11_173_962),
         (ResNet18Gn(groups=32), (3, 32, 32), 11_173_962),
         (Cnn(), (1, 28, 28), 1_663_370),
+        (ResNet18(), (3, 32, 32), 11_173_962),  # github.com/kuangliu/pytorch-cifar
+        (Vgg11(), (3, 32, 32), 9_231_114),  # the same
+        (ResNet20(), (3, 32, 32), 272_474),  # resnet20_cifar10 of github.com/osmr/imgclsmob
     ],
 )
 def test_models_have_as_many_parameters_as_published(model, shape, known):
@@ -105,6 +108,40 @@ def test_resnet_with_the_stem_of_torchvision_has_its_sizes():
         module = ResNet18Gn(stem="torchvision").build((3, 224, 224), 1000)
         assert module[:4](torch.zeros(1, 3, 224, 224)).shape == (1, 64, 56, 56)
     assert count(module) == 11_689_512  # as torchvision.models.resnet18
+
+
+@pytest.mark.parametrize(("norm", "kind"), [("batch", nn.BatchNorm2d), ("group", nn.GroupNorm)])
+@pytest.mark.parametrize(
+    ("model", "sides"),
+    [
+        (ResNet18, [32] * 5 + [16] * 5 + [8] * 5 + [4] * 5),
+        (ResNet20, [32] * 7 + [16] * 7 + [8] * 7),
+        (Vgg11, [32, 16, 8, 8, 4, 4, 2, 2]),
+    ],
+)
+def test_each_feature_map_has_the_published_size_and_the_chosen_norm(model, sides, norm, kind):
+    found = []
+    with torch.device("meta"):
+        module = model(norm).build((3, 32, 32), 10)
+        for layer in module.modules():
+            if isinstance(layer, kind):
+                layer.register_forward_hook(lambda _, __, made: found.append(made.shape[-1]))
+        module(torch.zeros(2, 3, 32, 32))
+    assert found == sides
+
+
+@pytest.mark.parametrize("shape", [(1, 8, 8), (1, 28, 28), (3, 64, 84)])
+def test_vgg_takes_images_of_other_sizes(shape):
+    with torch.device("meta"):
+        assert Vgg11().build(shape, 7)(torch.zeros(2, *shape)).shape == (2, 7)
+
+
+def test_resnet18_with_group_norm_is_resnet18_gn():
+    outputs = []
+    for model in (ResNet18("group"), ResNet18Gn()):
+        torch.manual_seed(0)
+        outputs.append(model.build((3, 8, 8), 10)(torch.randn(2, 3, 8, 8)))
+    assert torch.equal(*outputs)
 
 
 def test_resnet_halves_the_image_three_times():

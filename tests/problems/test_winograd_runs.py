@@ -18,7 +18,7 @@ from fedsim.data.partitions import Natural
 from fedsim.local_rules import SAM
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
-from fedsim.problems.models import ResNet18Gn, _Residual
+from fedsim.problems.models import ResNet18, ResNet18Gn, Vgg11, _Residual
 from fedsim.runs.preparation import convolutions
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -157,6 +157,17 @@ def test_the_included_resnet_uses_it_in_steps_and_evaluations_but_not_in_predict
     batches.clear()
     assert len(finished.predict(torch.randn(8, 1, 8, 8))) == 8
     assert not batches
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [ResNet18(), Vgg11(), Vgg11("group")], ids=["resnet18", "vgg11", "vgg11 with groups"])
+def test_the_named_models_use_it_by_default(model, batches):
+    x, y = torch.randn(8, 1, 16, 16, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 2
+    data = fedsim.Dataset(x, y, x[:5], y[:5], 2)
+    problem = fedsim.Classification(data, model, validation=0)
+    finished = fedsim.simulate(FedAvg(), problem, clients=1, cohort=1, stop=fedsim.Stop(rounds=1))
+    assert finished.manifest["winograd"]
+    assert {8, 5} <= set(batches)
 
 
 @pytest.mark.parametrize("kernel", ["auto", "torch"])
