@@ -11,6 +11,7 @@ from fedsim.configuration.included_studies import included_studies
 from fedsim.configuration.yaml_files import SUFFIXES, read_settings
 from fedsim.core.checks import check_path, suggest
 from fedsim.core.errors import ConfigError
+from fedsim.legacy.choices import LATER_STUDIES
 from fedsim.runs import print_warning
 from fedsim.studies.base_merge import check_base
 
@@ -60,8 +61,12 @@ def _base_file(name: Any, chain: tuple[Path, ...]) -> Path | None:
         path = naming.parent / path
     file, included = own_file(path), included_studies()
     if name in included:
-        if file and not any(map(file.samefile, chain)):
-            print_warning(f"base={name}: is the included study; for your file, write base: ./{file.name}")
+        if file is None or any(map(file.samefile, (included[str(name)], *chain))):
+            return None
+        if name in LATER_STUDIES:
+            print_warning(f"base={name}: is your file {file.name}; for the included study, rename that file")
+            return file
+        print_warning(f"base={name}: is the included study; for your file, write base: ./{file.name}")
         return None
     if file:
         return file

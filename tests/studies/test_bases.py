@@ -68,6 +68,15 @@ def test_a_name_means_the_included_study(capsys):
     assert "write base: ./fedau.yaml" in capsys.readouterr().err
 
 
+def test_a_file_keeps_the_name_that_an_included_study_got_later(capsys):
+    assert len(read("a.yaml", {"base": "cifar10_lenet"}).methods) == 7
+    own = read("cifar10_lenet.yaml", MAIN)
+    assert not capsys.readouterr().err
+    assert read("a.yaml", {"base": "cifar10_lenet"}) == own
+    assert "is your file cifar10_lenet.yaml" in capsys.readouterr().err
+    assert len(read("cifar10_lenet.yaml", {"base": "cifar10_lenet"}).methods) == 7
+
+
 @pytest.mark.parametrize(
     ("base", "message"),
     [

@@ -82,6 +82,17 @@ def test_the_guide_lets_all_peers_train_and_the_report_follows() -> None:
     assert len(list(Path("study/final").glob("*_seed0_*"))) == 8
 
 
+@pytest.mark.slow
+def test_the_lenet_study_tunes_each_method_around_its_value_in_cifar10(capsys, caplog) -> None:
+    waiting = fedsim.compare("cifar10_lenet", "clients=30", dry_run=True).runs
+    assert len(waiting) == 7 * 3
+    check_quiet("cifar10", capsys.readouterr().err, caplog)
+    untuned, tuned = (read_study({"base": name}, {}) for name in ("cifar10", "cifar10_lenet"))
+    for before, method in zip(untuned.methods, tuned.methods, strict=True):
+        ((key, values),) = method.grid.items()
+        assert {**untuned.settings, **before.settings}[key] in values
+
+
 SMALL_NET = """
 from torch import nn
 from fedsim.problems.models import ResNet18Gn

@@ -38,7 +38,7 @@ def configs(plan):
 
 
 def read_again(plan):
-    chosen, cases = {each.name: {} for each in plan.methods}, [case.label for case, _ in plan.cases]
+    chosen, cases = {each.name: each.points[0] for each in plan.methods}, [case.label for case, _ in plan.cases]
     return planned(yaml.safe_load(yaml.safe_dump(plan.study.with_values(chosen, cases), sort_keys=False)))
 
 
@@ -48,8 +48,8 @@ def test_each_included_study_takes_other_parts(name):
     others = {"data": "digits", "model": "logistic", "partition": "iid", "availability": "markov", "schedule": "cosine"}
     plan = planned(read_settings(included_studies()[name]), others | {"schedule.rounds": 10})
     for method in (each for each in plan.methods if not each.epochs):
-        assert others.items() <= plan.runs(method, {}, [0])[0].choices.items()
-    assert configs(read_again(plan)) == configs(plan)
+        assert others.items() <= plan.runs(method, method.points[0], [0])[0].choices.items()
+    assert configs(read_again(plan)) == [plan.runs(each, each.points[0], [0])[0].config for each in plan.methods]
 
 
 @pytest.mark.slow

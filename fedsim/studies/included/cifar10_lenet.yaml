@@ -4,6 +4,8 @@ base: cifar10
 title: LeNet on CIFAR-10
 settings:
   model: lenet
+  ~model.groups: null
+  ~model.stem: null
   problem.validation: 0.1
   eval_every: 3  # the curves still rise, so the last fifth must cover nearly the same rounds for all methods
 budget: {rounds: 100}
