@@ -1,4 +1,4 @@
-# The study cifar10 for a laptop: seven methods with LeNet for 100 rounds, each with one tuned hyperparameter. Needs the
+# The study cifar10 for a laptop: seven methods with LeNet for 80 rounds, each with one tuned hyperparameter. Needs the
 # data (fedsim data cifar10 --download), and about five CPU hours.
 base: cifar10
 title: LeNet on CIFAR-10
@@ -8,7 +8,7 @@ settings:
   ~model.stem: null
   problem.validation: 0.1
   eval_every: 3  # the curves still rise, so the last fifth must cover nearly the same rounds for all methods
-budget: {rounds: 100}
+budget: {rounds: 80}
 tuning: {seeds: [100], by: late}
 methods:  # each grid includes the value of cifar10
   FedAvg: {grid: {local.lr: [0.05, 0.1, 0.2]}}
