@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from fedsim.configuration.inheritance import merged
 from fedsim.flower.newer_settings import ADDED
 from fedsim.runs import load_all
 from fedsim.studies.result import FINAL, TUNING
@@ -22,7 +23,8 @@ def as_begun(study: Study, folder: Path, is_included: bool) -> tuple[Study, list
     stages = [folder / each for each in (TUNING, FINAL) if (folder / each).is_dir()]
     methods, lines = [], []
     for method in study.methods:
-        included, own = (method.settings, {}) if is_included else study.method_layers.get(method.label, ({}, {}))
+        *of_bases, own = (method.settings, {}) if is_included else study.method_layers.get(method.label, ({}, {}))
+        included = merged(*of_bases)
         older = {key: ADDED[key].older for key in method.settings if key in ADDED and key in included.keys() - own}
         runs = load_all(stages, lambda _: None, unfinished=True) if older else []
         runs = [run for run in runs if run.setting("strategy") == method.settings.get("strategy")]
