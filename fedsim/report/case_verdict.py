@@ -40,6 +40,8 @@ def cases_verdict(reports: Mapping[str, Report]) -> list[Wordings]:
 
     def of_methods(by_name: bool, most: int | None = None) -> str:
         (first, labels), *others = sorted(leads.items(), key=lambda each: -len(each[1]))[:most]
+        if len(reports) == 1:
+            return f"In {measures}, {first} is ahead."
         rest = "".join(f"; {name} {where(each, by_name)}" for name, each in others)
         return f"In {measures}, {first} is ahead {where(labels, by_name)}{rest}."
 
@@ -48,9 +50,12 @@ def cases_verdict(reports: Mapping[str, Report]) -> list[Wordings]:
         ranked = [reports[label] for labels in leads.values() for label in labels]
         measures = " or ".join(dict.fromkeys(map(_measure, ranked)))
         items.append((of_methods(True), of_methods(False), of_methods(False, 1)))
-        if significant:
+        is_tested = any(each.rankings[str(each.measure)].is_tested for each in ranked)
+        if is_tested and len(reports) == 1:
+            items.append([f"The lead over all others is {'significant' if significant else 'not significant'}."])
+        elif significant:
             items.append([f"The lead is significant {where(significant, each)}." for each in (True, False)])
-        elif any(each.rankings[str(each.measure)].is_tested for each in ranked):
+        elif is_tested:
             items.append(["In no case is the lead over all others significant."])
         else:
             items.append(["No lead could be tested; run more seeds."])
