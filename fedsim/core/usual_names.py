@@ -78,8 +78,10 @@ USUAL_METHODS = {
 USUAL_DATA = {
     "fmnist": ["data=fashion_mnist"],
     "tinyimagenet(200)?|cinic(10)?": ["data=image_folder data.path=FOLDER"],
-    "celeba": ["data=leaf data.path=FOLDER data.images=IMAGES data.size=84"],
-    "sent(iment)?140": ["data=leaf data.path=FOLDER data.item=4 data.length=140 (with your own model for texts)"],
+    "celeba": ["data=leaf data.path=FOLDER data.images=IMAGES data.size=84 partition=natural"],
+    "sent(iment)?140": [
+        "data=leaf data.path=FOLDER data.item=4 data.length=140 partition=natural (with your own model)"
+    ],
 }
 """Overrides by a pattern of a data set's letters."""
 

@@ -122,12 +122,12 @@ RULES: dict[str, tuple[Conflict, ...]] = {
         Conflict(
             lambda run: run.protects_examples and run.details.has_batch_statistics(),
             "privacy=examples: the model has BatchNorm or other running statistics, which mix examples and get no "
-            "noise; use GroupNorm or LayerNorm",
+            "noise; use GroupNorm (model.norm=group in our ResNets and VGG) or LayerNorm",
         ),
         Conflict(
             lambda run: run.problem.layout.statistics and run.privacy.active,
             "privacy: must be none, the model's running statistics are sent without noise; or set "
-            "problem.buffers=local",
+            "problem.buffers=local, or use GroupNorm (model.norm=group in our ResNets and VGG)",
         ),
         Conflict(
             lambda run: run.problem.layout.statistics and run.strategy.adds_noise,

@@ -36,7 +36,7 @@ HINTS = {
     "data=tiny_imagenet": "mean data=image_folder data.path=FOLDER?",
     "data=CINIC-10": "mean data=image_folder data.path=FOLDER?",
     "data=celeba": "mean data=leaf data.path=FOLDER data.images=IMAGES",
-    "data=sent140": "data.item=4 data.length=140 (with your own model",
+    "data=sent140": "data.item=4 data.length=140 partition=natural (with your own model",
     "fedavg": "mean strategy=fedavg?",
     "strategy=fedprox strategy.proximal_mu=1": "mean local.prox?",
     "+strategy.proximal_mu=1": "mean local.prox?",

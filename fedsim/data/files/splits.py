@@ -6,5 +6,7 @@ SPLITS = {
 }  # fmt: skip
 """The part that a folder or an array contains, by its name in lower case."""
 
-UNUSED_VALIDATION = "there is a test set, and problem.validation holds out training examples; add them to these"
+UNUSED_VALIDATION = (
+    "there is a test set, and problem.validation holds out training examples; move them to the training set"
+)
 """Why a part ``val`` is left out. It is the test set if there is no other."""
