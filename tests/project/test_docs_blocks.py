@@ -37,7 +37,7 @@ NOT_RUN = {
     r"(systemd-analyze|systemctl|journalctl) .*": "needs systemd; test_operation.py verifies the unit",
     r"make board\b.*": "takes hours",
     r"fedsim data \w+ --download": "needs the internet",
-    r"fedsim compare cifar10.*": "needs CIFAR-10 and weeks; test_cifar10_study.py runs it briefly on a stand-in",
+    r"fedsim compare cifar10.*": "needs CIFAR-10 and hours; test_cifar10_study.py runs it briefly on a stand-in",
 }
 """The commands that no test runs, with the reason."""
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
-from support import manual
+from support import ROOT, manual
 from support.quiet import check_quiet
 from support.releases import CODE, RELEASES, unpack
 from support.scripted import hashes
@@ -69,15 +69,15 @@ OTHERS = dict.fromkeys(("FedAU", "SCAFFOLD-M", "FedADMM", "AFA-CD", "FedCompass"
 @pytest.mark.slow
 @pytest.mark.long
 def test_the_guide_lets_all_peers_train_and_the_report_follows() -> None:
-    (block,) = [each for each in manual.blocks("docs/how-to/cifar10.md") if each.file]
+    (block,) = [each for each in manual.blocks("docs/how-to/cifar10.md") if each.file == "cifar10_peers.yaml"]
     peers = yaml.safe_load(block.text)
     before, after = (
         fedsim.compare(each, *BRIEF, "model=lenet", "seed=0", out="study", jobs=1) for each in ("cifar10", peers)
     )
-    assert len(before.report.limitations) == 4
+    assert len(before.report.limitations) == 6
     (new,) = set(after.report.limitations) - set(before.report.limitations)
     assert new.startswith("All peers of DFedSAM-MGS train")
-    assert len(after.report.limitations) == 4
+    assert len(after.report.limitations) == 6
     assert after.groups["DFedSAM-MGS, Same rounds"][0].totals["updates"] == 4 * 30
     assert len(list(Path("study/final").glob("*_seed0_*"))) == 8
 
@@ -91,6 +91,23 @@ def test_the_lenet_study_tunes_each_method_around_its_value_in_cifar10(capsys, c
     for before, method in zip(untuned.methods, tuned.methods, strict=True):
         ((key, values),) = method.grid.items()
         assert {**untuned.settings, **before.settings}[key] in values
+
+
+@pytest.mark.slow
+def test_the_lenet_study_is_a_base_although_it_has_one() -> None:
+    study = {"base": "cifar10_lenet", "methods": OTHERS | {"FedProx": {"like": "FedAvg", "local.prox": 0.1}}}
+    assert len(fedsim.compare(study, "clients=30", out="study", dry_run=True).runs) == 3 * 3
+
+
+def test_the_published_result_is_that_of_the_included_study() -> None:
+    folder = ROOT / "experiments/cifar10"
+    content = yaml.safe_load((folder / "chosen.yaml").read_text())
+    published, included = read_study(content, {}), read_study({"base": "cifar10_lenet"}, {})
+    assert (published.budget, published.seeds) == (included.budget, included.seeds)
+    differing = {key for key, value in published.settings.items() if included.settings.get(key) != value}
+    assert differing == {"data", "data.path"}
+    for method in included.methods:
+        assert content["chosen"]["Same rounds"][method.label] in method.points
 
 
 SMALL_NET = """

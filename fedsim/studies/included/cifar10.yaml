@@ -1,6 +1,6 @@
 # Seven methods in the usual setting of their field: ResNet-18 on CIFAR-10, 100 clients, a tenth in each of
-# 1,000 rounds. Needs the data (fedsim data cifar10 --download), and weeks on a few CPU cores. It was only tested
-# briefly on a stand-in, and its rates are not tuned.
+# 1,000 rounds. Needs the data (fedsim data cifar10 --download), and weeks on a few CPU cores. We have only run
+# 15 rounds of its FedAvg, and its rates are not tuned. The study cifar10_lenet is its tuned form for a laptop.
 title: ResNet-18 on CIFAR-10
 # A file name beside a value is its source in github.com/woodenchild95/FL-Simulator at 502bec6, the code of FedSpeed
 # (arXiv 2302.10429). "Ours" marks our own choices. All other values are fedsim's defaults.
@@ -38,6 +38,10 @@ figure: {x: [round]}
 limitations:
   - text: No method is tuned, so other hyperparameters may change the ranking.
     when: {problem.validation: 0}
+  - text: AFA-CD has a server learning rate of 1. In 80 rounds with LeNet, 3 was about seven points better.
+    when: {strategy: afa_cd, strategy.server_lr: 1}
+  - text: FedADMM has rho = 0.1. In 80 rounds with LeNet, 0.01 was about four points better.
+    when: {strategy: fedadmm, strategy.rho: 0.1}
   - text: DFedSAM-MGS trains only the drawn peers, by default a tenth. In its paper, all of them train.
     when: {strategy: dfedsam_mgs, availability: bernoulli}
   - text: All peers of DFedSAM-MGS train in every round, which is more work than in methods that draw clients.
