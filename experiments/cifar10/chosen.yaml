@@ -85,11 +85,15 @@ chosen:
       strategy.server_lr: 3
     FedCompass:
       strategy.server_lr: 10
-title: cifar10_lenet with data=image_folder
+title: LeNet on CIFAR-10 (JPEG copies)
 limitations:
-- text: No method is tuned, so other hyperparameters may change the ranking.
+- text: The curves still rise after 80 rounds, so a longer run may change the ranking.
   when:
-    problem.validation: 0
+    rounds: 80
+- text: If the images are JPEG copies, the accuracy may be lower than on the original
+    files.
+  when:
+    data: image_folder
 - text: DFedSAM-MGS trains only the drawn peers, by default a tenth. In its paper,
     all of them train.
   when:
