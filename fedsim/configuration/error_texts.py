@@ -59,7 +59,8 @@ def _choice_hint(group: str, name: str, options: Sequence[str]) -> str:
     lists = f"`fedsim list {group}` lists all"
     for pattern, meant in USUAL_CHOICES.get(group, {}).items():
         if re.fullmatch(pattern, _letters(name)):
-            return _question(meant) if meant else f"fedsim does not have this method; {lists}"
+            kind = "method" if group == "strategy" else group
+            return _question(meant) if meant else f"fedsim does not have this {kind}; {lists}"
     if {_letters(name), f"fed{_letters(name)}"} & set(map(_letters, options)):
         return suggest(name, options)
     if group == "optimizer":

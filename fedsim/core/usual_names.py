@@ -85,7 +85,10 @@ USUAL_DATA = {
 }
 """Overrides by a pattern of a data set's letters."""
 
-USUAL_CHOICES = {"strategy": USUAL_METHODS, "data": USUAL_DATA}
+USUAL_MODELS: dict[str, list[str]] = {r"(resnet(?!18|20)|vgg(?!11))\d+(bn|gn)?": []}
+"""The other depths of our ResNets and VGG. Their names would pass for typing errors."""
+
+USUAL_CHOICES = {"strategy": USUAL_METHODS, "data": USUAL_DATA, "model": USUAL_MODELS}
 
 _FILLERS = {"n", "num", "number", "of", "the", "in", "total", "name", "type", "use", "using"}
 _SYNONYMS = {
