@@ -203,13 +203,13 @@ def build_module(problem: Any, data: Dataset) -> nn.Module:
         module = in_main_memory(model)
         return copy_module(module, share_frozen=True, stands_in=True) if module is model else module
     if isinstance(model, Model):
-        check = getattr(model, "check", None)
-        if check is not None:
-            check(data)
         try:
-            module = model.build(data.shape, output_count(problem, data))
-        except RuntimeError as error:  # torch: not enough memory
-            raise ConfigError(f"model: {type(model).__name__} cannot be built: {error_text(error)}") from error
+            module = _build_for_data(model, problem, data)
+        except TypeError as error:
+            if isinstance(model, type):  # not rejected earlier, because a class with static methods is a valid model
+                name = model.__name__
+                raise ConfigError(f"model={name}: is a class; pass an object, as in model={name}()") from error
+            raise
     else:
         try:
             module = model()
@@ -222,6 +222,16 @@ def build_module(problem: Any, data: Dataset) -> nn.Module:
         raise ConfigError(f"model: made a {type(module).__name__}, not a torch module")
     _RETURNED_MODULES.add(module)
     return in_main_memory(module)
+
+
+def _build_for_data(model: Model, problem: Any, data: Dataset) -> nn.Module:
+    check = getattr(model, "check", None)
+    if check is not None:
+        check(data)
+    try:
+        return model.build(data.shape, output_count(problem, data))
+    except RuntimeError as error:  # torch: not enough memory
+        raise ConfigError(f"model: {type(model).__name__} cannot be built: {error_text(error)}") from error
 
 
 def output_count(problem: Any, data: Dataset) -> int:

@@ -20,7 +20,7 @@ from fedsim.data.partitions import Dirichlet, Iid, LabelTable, Partition, Sample
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.classification import Classification
 from fedsim.problems.convex import Quadratic
-from fedsim.problems.models import Cnn, Logistic, Mlp
+from fedsim.problems.models import CharLstm, Cnn, Logistic, Mlp, ResNet20
 from fedsim.problems.supervised import gradients_of
 
 CONF = ROOT / "conf"
@@ -371,6 +371,8 @@ class Deciding(nn.Sequential):
         (nn.Sequential(nn.Flatten(), nn.AdaptiveAvgPool1d(3)), "no trainable parameters"),
         (nn.Sequential(nn.Flatten(), nn.Linear(16, 3), nn.Linear(3, 3)).requires_grad_(False), "no trainable"),
         (lambda: 3, "not a torch module"),
+        (ResNet20, r"model=ResNet20: is a class; pass an object, as in model=ResNet20\(\)"),
+        (CharLstm, "model=CharLstm: is a class"),
     ],
 )
 def test_modules_that_do_not_fit_are_refused(model: nn.Module, words: str) -> None:
