@@ -270,7 +270,10 @@ def _find_folder(
                 return folder
     if path is None:
         raise ConfigError(f"path=null: {title} is not in {' or '.join(default_folders)}; try {instructions}")
-    raise ConfigError(f"path={path}: must be a folder that holds {' or '.join(files)}, or {' or '.join(subfolders)}")
+    raise ConfigError(
+        f"path={path}: must be a folder that holds {' or '.join(files)}, or {' or '.join(subfolders)}; "
+        "for image files, set data=image_folder"
+    )
 
 
 CIFAR_SHAPE = (3, 32, 32)

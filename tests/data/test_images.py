@@ -94,6 +94,7 @@ def test_the_line_for_missing_fashion_mnist_says_how_to_get_it(monkeypatch, tmp_
     )
     line = refused(lambda: build({**node, "path": str(tmp_path)}, "data"))
     assert line.startswith(f"data.path={tmp_path}: must be a folder that holds train-images-idx3-ubyte or ")
+    assert line.endswith("for image files, set data=image_folder")
 
 
 IMAGES, LABELS = "train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"
