@@ -51,8 +51,10 @@ def cases_verdict(reports: Mapping[str, Report]) -> list[Wordings]:
         measures = " or ".join(dict.fromkeys(map(_measure, ranked)))
         items.append((of_methods(True), of_methods(False), of_methods(False, 1)))
         is_tested = any(each.rankings[str(each.measure)].is_tested for each in ranked)
-        if is_tested and len(reports) == 1:
-            items.append([f"The lead over all others is {'significant' if significant else 'not significant'}."])
+        if significant and len(reports) == 1:
+            items.append(["The lead over each other method is significant."])
+        elif is_tested and len(reports) == 1:
+            items.append(["The lead over at least one method is not significant."])
         elif significant:
             items.append([f"The lead is significant {where(significant, each)}." for each in (True, False)])
         elif is_tested:

@@ -65,10 +65,10 @@ def test_the_verdict_of_scenarios_says_who_leads_where(groups):
     assert _verdict(report_of_cases(cases)) == wanted
 
 
-@pytest.mark.parametrize(("rival", "lead"), [("B", "significant"), ("C", "not significant")])
+@pytest.mark.parametrize(("rival", "lead"), [("B", "each other method is"), ("C", "at least one method is not")])
 def test_the_verdict_of_a_single_scenario_does_not_name_it(groups, rival, lead):
     report = report_of_cases([Case("Same rounds", groups={"X": groups["A"], "Y": groups[rival]})])
-    assert _verdict(report) == f"In accuracy, X is ahead. The lead over all others is {lead}."
+    assert _verdict(report) == f"In accuracy, X is ahead. The lead over {lead} significant."
 
 
 def test_two_seeds_with_the_same_gap_are_not_tested(tmp_path):
