@@ -562,6 +562,8 @@ _TENTH = (
 
 _ELEVENTH: tuple[tuple[str, ...], ...] = ()
 
+_TWELFTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -598,6 +600,7 @@ ROWS = (
     *_rows("901774b2", False, _NINTH),
     *_rows("aca804af", False, _TENTH),
     *_rows("0e25908a", False, _ELEVENTH),
+    *_rows("24b8ca6e", False, _TWELFTH),
 )
 """The table, the oldest release first."""
 

@@ -39,7 +39,7 @@ starts from the state of its client's update in the buffer."""
 OLD_RULE = dict.fromkeys(("buffered_state", "peers", "python_peers", "gossip", "dpsgd"), ("0.1.0", "0.2.0"))
 """Runs that began with a rule of these releases that is corrected since, so that they differ from new runs."""
 
-SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"}
+SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"}
 """The releases since which the order of sums has not changed."""
 
 

@@ -49,7 +49,7 @@ from fedsim.devices.device_classes import DeviceCompute
 from fedsim.devices.edge_servers import Edges
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.network import LognormalNetwork
-from fedsim.optimizers import AdamW, StepDecay
+from fedsim.optimizers import AdamW, StepDecay, TorchOptimizer
 from fedsim.problems.models import Mlp
 from fedsim.runs.monitoring.tracking import LiveProgress
 from fedsim.runs.provenance.identity import _as_yaml
@@ -63,7 +63,7 @@ from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.studies.launch import Launch
-from support import carrying_method, corrected_method, given_method, own_method, own_training, text_tasks
+from support import carrying_method, corrected_method, given_method, own_method, own_networks, own_training, text_tasks
 from support.releases import ARCHIVE, pack
 
 SIZE = "clients=6 rounds=6"
@@ -151,6 +151,9 @@ COMMANDS = {
     "overlap": f"{TABLE} cohort=3 problem.metrics=[accuracy,dice,iou]",
     "squared_error": f"{SITES} problem=regression data.label=amount model.hidden=3 local.lr=0.01 "
     "problem.metrics=[mse,rmse]",
+    "rmsprop": f"{TABLE} cohort=3 optimizer=torch optimizer.make=torch.optim.RMSprop optimizer.centered=true "
+    "local.lr=0.01 local.batch_size=4",
+    "momentum": f"{TABLE} cohort=3 local.momentum=0.9 local.batch_size=4",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
@@ -259,6 +262,17 @@ PROGRAMS: dict[str, Callable[[], dict[str, Any]]] = {
     "python_step": lambda: {"strategy": FedAvg(), "problem": own_training.with_step()},
     "python_binary": lambda: {"strategy": FedAvg(), "problem": own_training.with_binary_loss()},
     "python_winograd": lambda: {"strategy": FedAvg(fedsim.LocalSGD(steps=2)), "problem": own_training.with_winograd()},
+    "python_lstm": lambda: {"strategy": FedAvg(), "problem": own_networks.classifying(own_networks.lstm, 5, 3)},
+    "python_gru": lambda: {"strategy": FedAvg(), "problem": own_networks.classifying(own_networks.gru, 5, 3)},
+    "python_resnet": lambda: {
+        "strategy": FedAvg(fedsim.LocalSGD(lr=0.001, steps=1)),
+        "problem": own_networks.classifying(own_networks.resnet, 1, 8, 8),
+    },
+    "python_groups": lambda: {
+        "strategy": FedAvg(fedsim.LocalSGD(batch_size=4, optimizer=TorchOptimizer(own_networks.slow_body))),
+        "problem": own_training.with_step(),
+    },
+    "python_scans": lambda: {"strategy": FedAvg(), "problem": own_networks.with_scans()},
 }
 """Runs from Python: the arguments of ``simulate``."""
 
