@@ -14,6 +14,8 @@ jobs:
     timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the history selects the tests
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
@@ -23,12 +25,12 @@ jobs:
           sudo apt-get update && sudo apt-get install -y --no-install-recommends
           texlive-latex-recommended gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
       - run: make lint
-      - run: make test
-      - run: make repeats
+      - run: make check
       - run: make run
       - run: make docs
-      - run: make slow
       - run: make bench-short
+      - run: make all
+        if: github.event_name == 'push'
 
   other-machines:
     strategy:
@@ -42,6 +44,8 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the history selects the tests
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}

@@ -29,7 +29,7 @@ def main() -> None:
     parser.add_argument("paths", nargs="*", help="source files or folders; default: those in areas.py")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--size", type=int, default=210, help="number of mutants")
-    parser.add_argument("--limit", type=float, default=60, help="seconds of tests for each mutant")
+    parser.add_argument("--limit", type=float, default=60, help="seconds of tests, after which a mutant is undecided")
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
     areas = files_by_area(options.paths)
@@ -66,13 +66,21 @@ def _use_startup(folder: Path) -> None:
 def _record_reach(folder: Path, files: list[str], jobs: int) -> None:
     if (folder / "complete").exists():
         return
-    print("Running all tests once, to record which statements each one reaches", flush=True)
+    print("Running the tests once, to record which statements each one reaches", flush=True)
     folder.mkdir(exist_ok=True)
     (folder / "files.json").write_text(json.dumps(files))
     first = reach.first_probes(files)
     code = {str(Path(file).resolve()): reach.with_probes(file, first[file]) for file in files}
     (folder / "code").write_bytes(marshal.dumps(code))
-    command = [sys.executable, "-m", "pytest", "-p", reach.__name__, "-m", "not slow and not repeats"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        reach.__name__,
+        "--budget=test",
+        *(f"--changed={file}" for file in files),
+    ]
     environment = os.environ | {"REPLACED_CODE": str(folder)}
     done = subprocess.run([*command, f"-n{jobs}", "--dist=worksteal"], env=environment, check=False)
     if done.returncode not in (0, 1):  # a test that has failed is left out
@@ -100,6 +108,7 @@ def _report(folder: Path, mutants: list[dict[str, Any]]) -> None:
     print(f"\n{'':12}", *(f"{verdict:>10}" for verdict in VERDICTS))
     for area in (*dict.fromkeys(mutant["area"] for mutant in mutants), "all"):
         print(f"{area:12}", *(f"{counts[area, verdict]:10}" for verdict in VERDICTS))
+    print("A mutant is undecided if its tests hang, or need more than LIMIT seconds.")
     if tried := sum(counts["all", verdict] for verdict in VERDICTS):
         print(f"`make test` catches at least {counts['all', 'caught'] / tried:.0%} of {tried} mutants")
 

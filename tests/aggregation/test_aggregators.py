@@ -199,7 +199,6 @@ def distance(strategy: fedsim.Strategy, rounds: int = 15) -> float:
     return float(run.metrics.distance.iloc[-1])
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(
     "rule", [each for each in RULES if not isinstance(each, (Flag, NormBound, CentredClipping))], ids=repr
 )
@@ -209,7 +208,6 @@ def test_two_hostile_clients_of_ten_do_little(rule: Mean) -> None:
     assert distance(strategy(LocalSGD(lr=0.1, steps=2), aggregator=rule, **settings)) < 0.2
 
 
-@pytest.mark.repeats
 def test_the_mean_cannot_bear_them() -> None:
     assert not distance(FedAvg(LocalSGD(lr=0.1, steps=2), weighting="uniform", server_lr=0.5)) < 0.4
 
@@ -227,7 +225,6 @@ def test_rules_are_rejected_where_a_mean_is_needed() -> None:
         distance(FedAvg(aggregator=Krum(selected=11)))
 
 
-@pytest.mark.repeats
 def test_the_mean_changes_no_bit() -> None:
     """FedAvg with a trimmed mean that trims nothing is FedAvg, apart from the order of additions."""
     problem = {"problem": Quadratic(dimension=5), "clients": 10, "cohort": 10, "stop": Stop(rounds=5), "eval_every": 0}

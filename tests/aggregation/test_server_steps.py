@@ -94,7 +94,6 @@ CASES = {
 }
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", CASES)
 def test_equals_a_second_computation(name):
     make, rule = CASES[name]
@@ -129,7 +128,6 @@ def test_fedprox_contracts_to_the_start():
     np.testing.assert_allclose(trajectory(FedAvg(LOCAL.replace(prox=0.5)), rounds=5)[-1], x, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_partial_work_is_used():
     whole = fedsim.LocalSGD(lr=0.1, steps=8)
     tasks = run(FedAvg(whole, round=fedsim.Round(partial_work=0.5)), rounds=400, eval_every=0).events
@@ -148,8 +146,6 @@ RESUMED = {name: make for name, (make, _) in CASES.items()} | {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RESUMED)
 def test_resumes_with_its_memory(name, tmp_path):
     make = RESUMED[name]
@@ -219,7 +215,6 @@ def watched(strategy, spread):
 
 
 # Three parts together whose rates stay within their limits, or do not; and CL alone.
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("bounds", "spread"), [((1.5, 10, 10), 0.3), ((1.5, 10, 10), 6.0), ((1, 1, 10), 6.0)])
 def test_fedhyper_changes_its_rates_as_its_paper_says(bounds, spread):
     local = fedsim.LocalSGD(lr=0.1, steps=STEPS)
@@ -253,7 +248,6 @@ def coefficients(steps, lr, momentum, prox):
     return moved
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("momentum", "prox"), [(0.0, 0.0), (0.6, 0.0), (0.0, 2.0), (0.6, 9.0)])
 def test_fednova_divides_updates_by_the_weights_of_their_gradients(momentum, prox):
     local = fedsim.LocalSGD(lr=0.1, steps=STEPS, momentum=momentum, prox=prox)
@@ -271,7 +265,6 @@ def test_fednova_divides_updates_by_the_weights_of_their_gradients(momentum, pro
         x = x + 0.7 * tau.mean() * (moved / tau[:, None]).mean(axis=0)
 
 
-@pytest.mark.repeats
 def test_fednova_has_no_bias_towards_clients_that_make_more_steps():
     """Its fixed point nears the optimum with the rate; FedAvg's does not."""
     a, b = bowls(3.0)
@@ -292,7 +285,6 @@ def test_fednova_with_equal_steps_is_fedavg():
     np.testing.assert_allclose(found, watched(FedAvg(LOCAL), 3.0)[0], rtol=1e-12)
 
 
-@pytest.mark.repeats
 def test_fedexp_takes_longer_steps_if_updates_differ():
     found, metrics = watched(FedExP(LOCAL, epsilon=0.01), 3.0)
     (a, b), rates = bowls(3.0), [1.0]

@@ -53,7 +53,6 @@ def printed_command(capsys, *words: str) -> list[str]:
     return shlex.split(capsys.readouterr().out.splitlines()[-1])[1:]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("local", [fedsim.LocalSGD(), SAM(rho=0.1)])
 def test_the_devices_of_a_simulation_are_recovered(local) -> None:
     found = calibrate(simulated(FedCompass(local, min_steps=5, max_steps=90)))
@@ -64,7 +63,6 @@ def test_the_devices_of_a_simulation_are_recovered(local) -> None:
     np.testing.assert_allclose(again["replay_arrived"], again["arrived"], rtol=1e-6)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("strategy", "cohort"), [(FedAvg, 2), (FedBuff, 4)])
 def test_the_servers_link_is_recovered_and_bounds_the_clients_that_are_faster(strategy, cohort: int) -> None:
     found = calibrate(simulated(strategy(), cohort, server_out=10, server_in=5.5))
@@ -73,7 +71,6 @@ def test_the_servers_link_is_recovered_and_bounds_the_clients_that_are_faster(st
     assert any(note.startswith("down of client 1: limited no transfer") for note in found.notes)
 
 
-@pytest.mark.repeats
 def test_what_equal_rounds_cannot_tell_apart_is_said() -> None:
     found = calibrate(simulated(FedAvg(fedsim.LocalSGD(steps=10)), 4, server_out=10))
     assert found.server["down"] is None
@@ -86,13 +83,11 @@ def test_what_equal_rounds_cannot_tell_apart_is_said() -> None:
     np.testing.assert_allclose(again["replay_arrived"], again["arrived"], rtol=1e-6)
 
 
-@pytest.mark.repeats
 def test_jitter_is_recovered() -> None:
     found = calibrate(simulated(FedAvg(), 4, rounds=100, jitter=0.2))
     assert found.jitter == pytest.approx(0.2, abs=4 * 0.2 / np.sqrt(2 * 400))
 
 
-@pytest.mark.slow
 def test_the_printed_command_predicts_another_method(tmp_path, monkeypatch, capsys) -> None:
     link = {"server_out": 10, "server_in": 5.5}
     simulated(FedCompass(min_steps=5, max_steps=90), out="my run", **link)
@@ -105,7 +100,6 @@ def test_the_printed_command_predicts_another_method(tmp_path, monkeypatch, caps
     np.testing.assert_allclose(fedsim.load("predicted").events["arrived"], truth.events["arrived"], rtol=1e-3)
 
 
-@pytest.mark.slow
 def test_a_deployment_is_simulated_with_its_workload_and_times(tmp_path, capsys) -> None:
     real = deployed(grid_of(tmp_path, "rounds=3", "local.steps=4", "problem.dimension=7", speeds=(0.25, 0.5, 1.0)))
     command = printed_command(capsys, "out")
@@ -119,7 +113,6 @@ def test_a_deployment_is_simulated_with_its_workload_and_times(tmp_path, capsys)
     ]  # fmt: skip
 
 
-@pytest.mark.repeats
 def test_a_strangers_code_does_not_reach_the_experiment(tmp_path, capsys) -> None:
     deployed(grid_of(tmp_path))
     config = yaml.safe_load(Path("out/config.yaml").read_text())
@@ -147,7 +140,6 @@ def test_what_the_experiment_lacks_is_said(tmp_path, capsys) -> None:
         assert "optimizer" not in yaml.safe_load(Path("out/calibration/experiment.yaml").read_text())
 
 
-@pytest.mark.slow
 def test_a_stopped_deployment_keeps_the_steps_of_nodes_with_their_own_data(tmp_path, capsys) -> None:
     for name, rows in {"server": 200, "0": 10, "1": 20, "2": 40}.items():
         pd.DataFrame({"x": np.linspace(0, 1, rows), "y": np.arange(rows) % 2}).to_csv(f"{name}.csv", index=False)
@@ -172,7 +164,6 @@ def test_a_study_with_an_experiment_file_names_the_remedy(capsys) -> None:
     assert "add --trust" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_run_of_the_drop_in_is_simulated_without_training(capsys) -> None:
     AppGrid(descending(), (3, 1, 2)).start(as_strategy(FedAvg(), fraction_evaluate=0, out="app"))
     command = printed_command(capsys, "app", "--out", "measured")

@@ -44,7 +44,6 @@ def step_seconds(strategy, table):
     return (tasks["train_seconds"] / tasks["steps"]).tolist(), run.manifest.get("compute_caveat", "")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "seconds"),
     [
@@ -63,7 +62,6 @@ def test_a_step_pays_for_the_terms_of_its_rule(strategy, seconds):
     assert not caveat
 
 
-@pytest.mark.repeats
 def test_a_rule_that_the_files_lack_has_the_times_of_the_measured_one(caplog):
     nesterov = LocalSGD(optimizer=Nesterov())
     found, caveat = step_seconds(FedAvg(nesterov), TABLE.assign(measured_rule="sgd"))
@@ -109,7 +107,6 @@ def test_a_node_finds_the_time_of_each_term_beside_those_of_gradients_and_of_the
     assert times[2] == pytest.approx({TERMS[term]: seconds for term, seconds in EXTRA.items()})
 
 
-@pytest.mark.repeats
 def test_a_calibration_on_momentum_gives_the_plain_step_and_replaces_invalid_times(tmp_path):
     grid = grid_of(tmp_path, "local.momentum=0.5", "local.steps=4", speeds=(1.0, 1.0, 1.0))
 

@@ -55,14 +55,12 @@ def test_run_writes_a_run_where_it_was_told(folder: Path, capsys: pytest.Capture
     assert pd.read_parquet("here/metrics.parquet")["round"].iloc[-1] == 2
 
 
-@pytest.mark.repeats
 def test_run_without_out_makes_a_new_folder_each_time(folder: Path) -> None:
     assert main(["run", *QUICK]) == 0
     assert main(["run", *QUICK]) == 0
     assert len(list((folder / "runs").iterdir())) == 2
 
 
-@pytest.mark.repeats
 def test_same_command_same_bits_and_overwrite(folder: Path) -> None:
     def hashes() -> tuple[str, str]:
         manifest = json.loads((folder / "a/manifest.json").read_text())
@@ -76,7 +74,6 @@ def test_same_command_same_bits_and_overwrite(folder: Path) -> None:
     assert hashes() != first
 
 
-@pytest.mark.slow
 def test_a_sweep_runs_every_combination_names_it_and_is_reported(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -96,7 +93,6 @@ def test_a_sweep_runs_every_combination_names_it_and_is_reported(
     assert (folder / "sweep/report.png").stat().st_size > 10_000
 
 
-@pytest.mark.repeats
 def test_a_strategy_of_ones_own_in_the_working_folder(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "halfway.py").write_text(
         "from fedsim import Asynchronous\n"
@@ -117,7 +113,6 @@ def test_a_strategy_of_ones_own_in_the_working_folder(folder: Path, capsys: pyte
     assert "strategy.share=much: must be a number" in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 def test_group_files_in_the_users_own_conf(folder: Path) -> None:
     (folder / "conf/compute").mkdir(parents=True)
     (folder / "conf/compute/phone.yaml").write_text(
@@ -156,7 +151,6 @@ def test_run_help_teaches_keys_and_units(capsys: pytest.CaptureFixture[str]) -> 
     assert "reserves no GPU with device=cpu. With device=cuda null" in text
 
 
-@pytest.mark.slow
 def test_doctor_finds_this_installation_sound(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor"]) == 0
     text = capsys.readouterr().out
@@ -216,7 +210,6 @@ def test_tab_completion_completes_groups(monkeypatch: pytest.MonkeyPatch, capsys
     assert capsys.readouterr().out.split() == ["resume", "report"]
 
 
-@pytest.mark.repeats
 def test_rejected_updates_are_shown(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     # A rate so high that local training overflows: every update is non-finite.
     assert main(["run", *QUICK, "local.lr=1e15", "local.steps=25", "out=wild"]) == 0
@@ -225,7 +218,6 @@ def test_rejected_updates_are_shown(folder: Path, capsys: pytest.CaptureFixture[
     assert "non-finite" in (folder / "wild/run.log").read_text()
 
 
-@pytest.mark.repeats
 def test_a_run_that_gets_stuck_ends_with_status_1(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "idle.py").write_text("from fedsim import Strategy\n\nclass Idle(Strategy):\n    pass\n")
     (folder / "idle.yaml").write_text("# Asks nobody\n_target_: idle.Idle\n")
@@ -235,7 +227,6 @@ def test_a_run_that_gets_stuck_ends_with_status_1(folder: Path, capsys: pytest.C
     assert "nothing is left to happen" in error
 
 
-@pytest.mark.repeats
 def test_whole_numbers_may_be_written_as_floats(folder: Path) -> None:
     assert main(["run", *QUICK, "clients=8.0", "cohort=2.0", "seed=0.0", "out=floats"]) == 0
     assert main(["run", *QUICK, "out=ints"]) == 0
@@ -243,7 +234,6 @@ def test_whole_numbers_may_be_written_as_floats(folder: Path) -> None:
     assert floats["model_sha256"] == ints["model_sha256"]
 
 
-@pytest.mark.slow
 def test_overwrite_deletes_nothing_but_a_run(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", *QUICK, "out=a"]) == 0
     assert main(["report", "a", "--out", "a"]) == 0  # what we put there ourselves may go
@@ -313,7 +303,6 @@ def test_runs_that_is_no_folder_is_one_line(target: str, folder: Path, capsys: p
     )
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["q sweep", "it's", "a,b", "$HOME", "[x]"])
 def test_a_sweep_goes_where_it_was_told(name: str, folder: Path) -> None:
     assert main(["run", "-m", *QUICK, "seed=0", f"out={quoted(name, literally=True)}"]) == 0
@@ -329,7 +318,6 @@ def test_a_choice_named_like_ours_is_refused(path: str, folder: Path, capsys: py
     assert "fedsim already has a strategy=fedavg" in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 def test_numbers_in_a_users_yaml_are_read_as_hydra_reads_them(folder: Path) -> None:
     (folder / "mine.yaml").write_text("# Mine\n_target_: fedsim.strategies.fedavg.FedAvg\nserver_lr: 1e-3  # small\n")
     assert main(["run", *QUICK, "strategy=mine", "out=mine"]) == 0
@@ -344,7 +332,6 @@ def test_cfg_prints_what_would_run(folder: Path, capsys: pytest.CaptureFixture[s
     assert os.listdir(folder) == []
 
 
-@pytest.mark.slow
 def test_report_of_runs_that_learn_nothing(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     quiet = ["problem=none", "rounds=3", "clients=8", "cohort=2", "out=sweep"]
     assert main(["run", "-m", *quiet, "strategy=fedavg,fedbuff"]) == 0
@@ -527,7 +514,6 @@ WRONG = {
 }
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("arguments", WRONG)
 def test_wrong_configuration(arguments: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name, spoil in (("ok", ""), ("nan", "nan"), ("short", "short"), ("labels", "labels")):

@@ -119,7 +119,6 @@ MEANT = {
 }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("words", MEANT)
 def test_the_key_that_is_meant_is_found_among_those_that_there_are(
     words: str, capsys: pytest.CaptureFixture[str]
@@ -141,7 +140,6 @@ def write(path: str, text: str) -> None:
     Path(path).write_text(text, encoding="latin-1")
 
 
-@pytest.mark.repeats
 def test_a_hydra_project_in_the_folder_does_not_disturb(capsys: pytest.CaptureFixture[str]) -> None:
     write("conf/config.yaml", "defaults:\n  - data: mnist\n  - model: mlp\n")
     write("conf/__init__.py", "")
@@ -173,7 +171,6 @@ def test_a_copy_of_a_choice_runs_after_its_description_has_changed(folder: Path)
     assert compose_run(["faults=dropout"], folder)[0]["faults"]["dropout"] == 0.1
 
 
-@pytest.mark.repeats
 def test_what_is_chosen_reaches_constructors_that_hand_it_on_and_is_refused_by_others(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,7 +200,6 @@ def test_the_users_own_search_path_is_searched_too(folder: Path, tmp_path: Path)
     assert (made["compute"]["mean"], made["network"]["down"]) == (2.0, 1.0)
 
 
-@pytest.mark.repeats
 def test_only_files_that_are_asked_for_are_parsed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write("annotations.yaml", "images:\n" + "  - {id: 1, _target_: cat}\n" * 1000)
     write("mine.yaml", "# Mine\n_target_: fedsim.strategies.fedavg.FedAvg\n")
@@ -220,7 +216,6 @@ def test_only_files_that_are_asked_for_are_parsed(folder: Path, monkeypatch: pyt
     assert not {"annotations", "pipe"} & choices("strategy", folder).keys()
 
 
-@pytest.mark.repeats
 def test_a_strategy_of_another_folder_is_unknown(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write("mine.yaml", "_target_: fedsim.strategies.fedavg.FedAvg\n")
     compose_run(["strategy=mine"], folder)

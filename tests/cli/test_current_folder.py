@@ -34,7 +34,6 @@ def started(folder: Path, *words: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
 def test_no_command_imports_a_file_of_the_current_folder(tmp_path: Path) -> None:
     names = {*sys.stdlib_module_names, *metadata.packages_distributions(), *OPTIONAL} - {"fedsim", "hydra_plugins"}
     for name in filter(str.isidentifier, names):
@@ -47,7 +46,6 @@ def test_no_command_imports_a_file_of_the_current_folder(tmp_path: Path) -> None
     assert [path.name for path in tmp_path.rglob("*.ran")] == []
 
 
-@pytest.mark.slow
 def test_nor_does_python_with_m(tmp_path: Path) -> None:
     for name in ("typing", "pandas", "numpy", "hydra", "numexpr", "argparse"):
         (tmp_path / f"{name}.py").write_text(SPY)
@@ -55,7 +53,6 @@ def test_nor_does_python_with_m(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.rglob("*.ran")] == []
 
 
-@pytest.mark.repeats
 def test_a_strategy_that_is_named_is_imported_from_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -67,9 +64,7 @@ def test_a_strategy_that_is_named_is_imported_from_there(tmp_path: Path, monkeyp
     assert sys.path[-1] == str(tmp_path)  # behind all libraries
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.long
 def test_ray_workers_import_from_there_what_no_library_has(tmp_path: Path) -> None:
     """Ray would search the current folder before all libraries."""
     pytest.importorskip("ray")
@@ -89,7 +84,6 @@ def test_ray_workers_import_from_there_what_no_library_has(tmp_path: Path) -> No
     assert [path.name for path in tmp_path.rglob("*.ran")] == ["imported_late.py.ran"]
 
 
-@pytest.mark.slow
 def test_the_programs_of_a_deployment_import_nothing_from_there(tmp_path: Path) -> None:
     pytest.importorskip("flwr")
     from fedsim.flower.launch.local import PROGRAMS

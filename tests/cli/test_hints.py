@@ -57,7 +57,6 @@ HINTS = {
 }
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("words", HINTS)
 def test_a_usual_name_leads_to_ours(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert HINTS[words] in rejection(f"run {words}", capsys)
@@ -75,7 +74,6 @@ def test_every_key_of_the_table_exists() -> None:
         assert name in list(config[group] if group else config), key
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", [each for meant in USUAL_METHODS.values() for each in meant])
 def test_every_method_of_the_table_runs(words: str) -> None:
     model = ["model.batch_norm=true"] if "norms" in words else []

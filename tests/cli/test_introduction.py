@@ -18,7 +18,6 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("words", "line"),
     [
@@ -43,7 +42,6 @@ def test_a_loop_over_seeds_names_an_own_class_once(capsys):
     assert capsys.readouterr().err == f"Running Mine (own: {__name__}): problem quadratic, 4 clients\n"
 
 
-@pytest.mark.slow
 def test_a_resumed_run_says_so_and_its_next_command_can_be_pasted(capsys):
     assert main(["run", *SMALL, "problem=quadratic", "checkpoint.keep_final=true", "out='-a;b'"]) == 0
     capsys.readouterr()

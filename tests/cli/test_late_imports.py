@@ -51,25 +51,21 @@ def loaded(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     return found
 
 
-@pytest.mark.slow
 def test_help_and_lists_import_nothing_slow(loaded: dict[str, list[str]]) -> None:
     assert loaded["command line"] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["in python", "inline run"])
 def test_inline_never_imports_ray(loaded: dict[str, list[str]], stage: str) -> None:
     assert "ray" not in loaded[stage]
     assert "flwr" not in loaded[stage]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["inline run", "run with sites"])
 def test_a_run_is_written_without_pandas(loaded: dict[str, list[str]], stage: str) -> None:
     assert "pandas" not in loaded[stage]
 
 
-@pytest.mark.slow
 def test_tensorboard_is_not_imported_unless_asked_for(loaded: dict[str, list[str]]) -> None:
     assert "tensorboard" not in loaded["inline run"]
     assert "pyarrow" in loaded["inline run"]  # so a look does see what is there

@@ -52,7 +52,6 @@ def lines_in(text: str) -> list[int]:
     return [int(each) for each in re.findall(r'slip.py"?, line (\d+)', text)]
 
 
-@pytest.mark.repeats
 def test_a_run_shows_only_her_frames(capsys: Any) -> None:
     assert main(["run", *WORDS]) == 1
     said = capsys.readouterr().err
@@ -66,13 +65,11 @@ def test_an_error_before_the_run_names_her_lines(capsys: Any) -> None:
     assert capsys.readouterr().err.endswith("(in your code: slip.py line 12, slip.py line 4)\n")
 
 
-@pytest.mark.repeats
 def test_a_setting_that_her_class_rejects_names_no_line(capsys: Any) -> None:
     assert main(["run", *WORDS, "strategy.early=-1"]) == 2
     assert "slip.py" not in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 def test_a_dropped_task_names_her_line() -> None:
     main(["run", *WORDS, "faults.on_error=drop"])
     assert "slip.py, line 4, in helper: a task is lost" in Path("out/run.log").read_text()
@@ -95,7 +92,6 @@ def test_a_run_on_a_cluster_returns_her_frames(capsys: Any) -> None:
     assert lines_in(capsys.readouterr().err) == [7, 4]
 
 
-@pytest.mark.slow
 def test_a_failed_member_prints_a_command_that_repeats_it(capsys: Any) -> None:
     assert main(["run", "-m", "strategy=slip,fedbuff", "strategy.buffer_size=2", *WORDS[1:], "seed=3", "-j", "1"]) == 1
     said = capsys.readouterr().err
@@ -105,7 +101,6 @@ def test_a_failed_member_prints_a_command_that_repeats_it(capsys: Any) -> None:
     assert fedsim.load("runs")[0].manifest["config_sha256"] == fedsim.load("out/slip").manifest["config_sha256"]
 
 
-@pytest.mark.slow
 def test_a_class_of_a_study_is_repeated_in_this_process(capsys: Any) -> None:
     kind = import_module("slip").Slip
     study = {"methods": {"Mine": {"strategy": kind}}, "budget": {"rounds": 1}, "seeds": [0]}
@@ -126,7 +121,6 @@ def test_the_debugger_stops_in_her_frame_and_quits_at_once(capsys: Any, monkeypa
     assert sys.breakpointhook is sys.__breakpointhook__
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("result", "named"), [("None", "NoneType"), ("x[:, :3]", "[1, 3]")])
 def test_a_wrong_result_names_her_method(result: str, named: str, capsys: Any) -> None:
     Path("slip.py").write_text(CODE.replace("x + x[:, :3]", result))
@@ -151,7 +145,6 @@ def test_a_missing_upload_names_the_others() -> None:
         main(["run", *WORDS])
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("name", "warnings"), [("drift", 0), ("drifts", 1), ("own", 0)])
 def test_a_state_that_no_client_has_is_named_once(name: str, warnings: int) -> None:
     server = f"    def metrics(self, fed):\n        return {{'count': len(fed.client_states('{name}'))}}\n"

@@ -71,7 +71,6 @@ def test_the_same_command_resumes_its_run_and_then_accepts_it(capsys: pytest.Cap
         assert fedsim.load("job").manifest[key] == fedsim.load("whole").manifest[key]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_stopped", [False, True])
 @pytest.mark.parametrize("other", ["code", "settings", "data"])
 def test_another_run_is_refused(other: str, is_stopped: bool, capsys: pytest.CaptureFixture[str]) -> None:
@@ -91,7 +90,6 @@ def test_another_run_is_refused(other: str, is_stopped: bool, capsys: pytest.Cap
     assert files() == before
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("is_stopped", "name"), [(False, "manifest.json"), (True, "checkpoint/identity.json")])
 def test_another_processor_only_accepts_a_complete_run(is_stopped: bool, name: str) -> None:
     make_run(is_stopped)
@@ -100,7 +98,6 @@ def test_another_processor_only_accepts_a_complete_run(is_stopped: bool, name: s
     assert main(COMMAND) == (2 if is_stopped else 0)
 
 
-@pytest.mark.repeats
 def test_a_run_in_use_is_refused_and_one_without_files_starts(capsys: pytest.CaptureFixture[str]) -> None:
     with contextlib.closing(RunDirectory.create("job")):
         assert main(COMMAND) == 2
@@ -112,7 +109,6 @@ def test_a_run_in_use_is_refused_and_one_without_files_starts(capsys: pytest.Cap
     assert fedsim.load("job").finished
 
 
-@pytest.mark.repeats
 def test_python_still_refuses_and_names_the_resume() -> None:
     make_run(is_stopped=True)
     with pytest.raises(fedsim.ConfigError, match=r"exists already.*fedsim resume job .*resume=True"):

@@ -49,7 +49,7 @@ def test_progress_drops_details_and_keeps_the_metric():
     assert "12.3 min · round 37 · staleness 3.2 · accuracy 0.8123" in stream.getvalue()
 
 
-@pytest.mark.parametrize("launcher", ["fedsim", pytest.param("basic", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("launcher", ["fedsim", "basic"])
 def test_a_sweep_prints_aligned_rows_and_each_hint_once(terminal, launcher):
     words = "run -m strategy=afa_cd seed=0,10 problem=quadratic clients=10 cohort=1 rounds=2 out=sweep"
     assert main([*words.split(), f"hydra/launcher={launcher}"]) == 0
@@ -75,7 +75,6 @@ def test_warnings_of_one_kind_are_counted_if_a_file_lists_them(capsys):
     assert len(capsys.readouterr().err.splitlines()) == 3
 
 
-@pytest.mark.slow
 def test_a_study_and_its_later_report_print_each_kind_once(tmp_path, capsys):
     study = {
         "settings": {"problem": "quadratic", "clients": 2, "cohort": 2},

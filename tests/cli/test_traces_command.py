@@ -47,7 +47,6 @@ def read(folder):
     return [pd.read_parquet(folder / f"{name}.parquet") for name in ("devices", "presence")]
 
 
-@pytest.mark.repeats
 def test_fedscale_files_become_a_trace(tmp_path, capsys):
     capacity, behaviour = pickled(tmp_path / "c", CAPACITY), pickled(tmp_path / "b", BEHAVIOUR)
     out = tmp_path / "deep/phones"
@@ -146,7 +145,6 @@ MALICIOUS = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("protocol", [0, 2, 4, 5])
 @pytest.mark.parametrize("kind", MALICIOUS)
 def test_a_pickle_that_names_anything_else_is_refused_even_when_allowed(tmp_path, capsys, kind, protocol):

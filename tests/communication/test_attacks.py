@@ -116,8 +116,6 @@ def quadratic(attack: Attack | None, strategy: Any = FedAvg, **more: Any) -> fed
     return fedsim.simulate(strategy(LocalSGD(steps=2)), Quadratic(dimension=5), attack=attack, **settings)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("attack", [each for each in ATTACKS if not isinstance(each, (LabelFlip, Backdoor))], ids=repr)
 def test_no_attackers_change_no_bit_and_some_do(attack: Any) -> None:
     kind, settings = (
@@ -144,7 +142,6 @@ def test_flipped_labels_are_learnt() -> None:
     assert images(LabelFlip(clients=[0])).metrics.accuracy.iloc[-1] > 0.6
 
 
-@pytest.mark.repeats
 def test_a_backdoor_works_and_is_measured() -> None:
     with_it, without = images(Backdoor(share=0.3, target=7)), images(Backdoor(clients=[], target=7))
     assert with_it.metrics.backdoor.iloc[-1] > 0.8

@@ -50,8 +50,6 @@ def test_each_attacker_poisons_a_random_share_of_sorted_data() -> None:
     assert rows | poisoned_rows(0, [0]) == poisoned_rows(0, [0, 1])  # a node poisons the same examples as a simulation
 
 
-@pytest.mark.repeats_except(2)
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("share", [0.0, 0.5])
 @pytest.mark.parametrize("case", ["two logits", "one logit", "probability", "labels"])
 def test_the_column_is_that_of_the_saved_model(case: str, share: float) -> None:

@@ -72,7 +72,6 @@ def test_a_codec_without_chance_gives_what_its_formula_says(
         assert float(((got - X) ** 2).sum()) == pytest.approx(error, abs=1e-12)
 
 
-@pytest.mark.oracle
 def test_random_k_has_the_error_of_its_formula() -> None:
     """(1 - share) ||x||^2, and (1 / share - 1) ||x||^2 for the unbiased one."""
     mean, error = moments(RandomK(0.5), X)
@@ -83,7 +82,6 @@ def test_random_k_has_the_error_of_its_formula() -> None:
     torch.testing.assert_close(mean, X, rtol=0, atol=0.3)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("bits", [2, 4, 8])
 def test_qsgd_is_unbiased_and_within_its_bound(bits: int) -> None:
     x, bucket, levels = torch.from_numpy(Randomness(1)("x").normal(32)), 16, 2 ** (bits - 1) - 1
@@ -240,7 +238,6 @@ def distance(run: fedsim.Run) -> float:
     return float(run.metrics.distance.iloc[-1])
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(
     "codec",
     [TopK(0.2, feedback="difference"), TopK(0.2, feedback="difference", direction="both")],
@@ -255,7 +252,6 @@ def test_difference_finds_the_optimum_and_error_feedback_comes_near(codec: Compr
     assert exact < 1e-2 * run(TopK(0.2, feedback="none"))
 
 
-@pytest.mark.slow
 def test_peers_agree_on_the_optimum_with_compressed_changes() -> None:
     def run(codec: Compression | None, lr: float) -> float:
         strategy = DPSGD(LocalSGD(lr=lr), Ring())
@@ -265,7 +261,6 @@ def test_peers_agree_on_the_optimum_with_compressed_changes() -> None:
     assert compressed < 20 * full + 1e-3
 
 
-@pytest.mark.oracle
 def test_a_gossip_step_keeps_the_mean_and_ends_in_agreement() -> None:
     """A ring of 5 with weights 1/3, 10 numbers, the largest of each."""
     way = channel(TopK(0.1, consensus=0.2), 10, 5)
@@ -279,7 +274,6 @@ def test_a_gossip_step_keeps_the_mean_and_ends_in_agreement() -> None:
     assert float((x - x.mean(dim=0)).abs().max()) < 1e-6
 
 
-@pytest.mark.repeats
 def test_bytes_and_times_follow_the_size() -> None:
     network = fedsim.devices.network.ConstantNetwork(down=1, up=0.1, latency=0)
     events = {}
@@ -294,7 +288,6 @@ def test_bytes_and_times_follow_the_size() -> None:
         np.testing.assert_allclose(table.arrived - table.upload_started, sizes[name] * 8 / 1e5, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_running_statistics_do_not_displace_parameters() -> None:
     """They change a lot, but are sent in full, so the codec must only choose among the parameters."""
     channels: list[Channel] = []
@@ -321,7 +314,6 @@ def test_peers_must_get_all_compressed_changes() -> None:
             simulate(strategy, TopK(0.1), system=system)
 
 
-@pytest.mark.repeats
 def test_clients_download_what_they_have_missed() -> None:
     """A client that comes back after m versions gets m messages, or the model if that is smaller."""
     codec = TopK(0.1, direction="down")
@@ -333,7 +325,6 @@ def test_clients_download_what_they_have_missed() -> None:
         known[task.client] = task.version
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_a_stopped_run_continues_to_the_same_bits(strategy: Callable[..., Any], tmp_path: Path) -> None:
     def run(**more: Any) -> fedsim.Run:
@@ -343,15 +334,10 @@ def test_a_stopped_run_continues_to_the_same_bits(strategy: Callable[..., Any], 
     assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 5)) == hashes(run())
 
 
-QUICK = {"dpsgd", "fedadmm", "fedavg", "fedbuff", "scaffold"}
 COMPRESSED = [name for name in NAMES if name not in ("sa_srrw", "single_merge")]  # these two reject compression
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(
-    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in COMPRESSED]
-)
+@pytest.mark.parametrize("name", COMPRESSED)
 def test_every_strategy_runs_with_compression(name: str, tmp_path: Path) -> None:
     """And with less traffic than without."""
     more = SMALL_OTHERWISE.get(name, ["local.steps=5"])

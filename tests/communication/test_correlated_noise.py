@@ -37,7 +37,6 @@ def test_the_sum_of_the_noise_has_the_stated_variance():
     assert float(total.var()) == pytest.approx(1.5**2 * (1 + 25 * 0.2**2), rel=0.05)  # five standard errors
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "limit", "rounds"),
     [

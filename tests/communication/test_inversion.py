@@ -34,7 +34,6 @@ def test_one_example_of_a_linear_layer_is_found_exactly() -> None:
     assert attacked().psnr > 100
 
 
-@pytest.mark.slow
 def test_a_search_finds_a_picture(tmp_path: Path) -> None:
     found = attacked("cosine")
     assert found.psnr > 25
@@ -42,14 +41,11 @@ def test_a_search_finds_a_picture(tmp_path: Path) -> None:
     assert (tmp_path / "picture.png").stat().st_size > 1000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("model", "private"), [(Mlp(), "head"), (GeneratedMlp(), "own.*")])
-@pytest.mark.long
 def test_private_layers_do_not_hide_the_picture(model: Any, private: str) -> None:
     assert attacked("cosine", problem=Classification(model=model, private=private, client_test=0.2)).psnr > 20
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "defence",
     [
@@ -62,7 +58,6 @@ def test_what_happens_to_an_update_on_its_way_hides_the_picture(defence: dict[st
     assert attacked(**defence).psnr < 15
 
 
-@pytest.mark.slow
 def test_listening_changes_no_bit() -> None:
     def run(observer: Any) -> fedsim.Run:
         return fedsim.simulate(FedAvg(), Classification(), clients=5, stop=Stop(rounds=2), observer=observer)

@@ -81,7 +81,6 @@ def test_the_server_divides_by_the_planned_number() -> None:
     assert mean(updates, [0.5, 0.5], [1.0, 0.5]).tolist() == pytest.approx([0.125, 0.125])
 
 
-@pytest.mark.oracle
 def test_the_clipping_norm_follows_the_updates() -> None:
     """It ends near the median of the norms, from either side."""
     norms = np.exp(0.5 * Randomness(0)("norms").normal(200))
@@ -117,7 +116,6 @@ def simulate(strategy: fedsim.Strategy, privacy: Any, **more: Any) -> fedsim.Run
 LOOSE = GaussianNoise(clip=1e9, noise_multiplier=0.0)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("sampling", "cohort"), [("fixed", 5), ("online", 10)])
 def test_no_noise_and_no_clipping_is_the_plain_run(sampling: str, cohort: int) -> None:
     plain, private = (
@@ -175,7 +173,6 @@ def test_several_updates_of_a_client_in_a_buffer_do_not_exceed_the_budget() -> N
     assert 0 < run.metrics.epsilon.max() <= 5.0
 
 
-@pytest.mark.repeats
 def test_what_does_not_go_together_is_rejected() -> None:
     for strategy, line in [
         (FedAvg(), r"^strategy\.weighting=samples: must be uniform with privacy, which does not hide"),

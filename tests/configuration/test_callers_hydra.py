@@ -49,7 +49,6 @@ def test_the_caller_composes_its_own_files_before_and_after(project: str) -> Non
     assert not GlobalHydra.instance().is_initialized()
 
 
-@pytest.mark.slow
 def test_all_entries_work_within_hydra_main(project: str, monkeypatch: pytest.MonkeyPatch) -> None:
     done = []
 
@@ -133,7 +132,6 @@ def contents(value: Any) -> Any:
     return contents(vars(value)) if is_ours else None if callable(value) else repr(value)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("name", "first", "settings"), CALLS, ids=[each[0] for each in CALLS])
 def test_a_part_takes_the_containers_of_omegaconf(
     name: str, first: Any, settings: dict[str, Any], project: str

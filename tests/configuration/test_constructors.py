@@ -51,7 +51,6 @@ class Sized:
         self.sizes = sizes
 
 
-@pytest.mark.slow
 def test_a_setting_whose_default_is_a_tuple_can_be_given(tmp_path):
     (tmp_path / "conf/model").mkdir(parents=True)
     (tmp_path / "conf/model/sized.yaml").write_text(f"# Sized\n_target_: {__name__}.Sized\n")

@@ -23,8 +23,6 @@ def with_hydra_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compose, "compose", inspect.unwrap(compose.compose))
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(
     ("words", "later"),
@@ -58,7 +56,6 @@ def test_derived_settings_equal_those_composed_in_full(words: str, later: str) -
         derived.values["local"].clear()  # the next run has its own
 
 
-@pytest.mark.repeats
 def test_runs_with_other_numbers_are_composed_once_and_each_is_warned(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("empty.yaml").touch()
     monkeypatch.setattr(compose, "FullComposition", in_full := Mock(wraps=compose.FullComposition))

@@ -36,8 +36,6 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict, dict]:
     return compose_run(read_words(COMMAND), tmp_path_factory.mktemp("empty"))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "content",
     [
@@ -52,7 +50,6 @@ def test_every_form_gives_the_same_configuration(content: bytes, expected: tuple
     assert composed(tmp_path, "conf/experiment/mine.yaml", content) == expected
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("file", "name"),
     [
@@ -66,8 +63,6 @@ def test_a_file_is_found_by_its_name_or_path(file: str, name: str, expected: tup
     assert composed(tmp_path, file, PLAIN.encode(), f"experiment={name}") == expected
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "words", [["strategy=fedadam", "server.beta1=0.5"], ["problem=regression"], ["strategy=fedamd"]]
 )
@@ -76,7 +71,6 @@ def test_a_plain_file_gets_the_presets_and_defaults_of_its_command(words: list[s
     assert composed(tmp_path, "mine.yaml", content) == compose_run(words, tmp_path)
 
 
-@pytest.mark.slow
 def test_the_command_line_and_a_sweep_override_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mine.yml").write_text("problem: quadratic\nstrategy: fedbuff\nlocal.lr: 0.25\nrounds: 9\nclients: 12\n")
@@ -87,7 +81,6 @@ def test_the_command_line_and_a_sweep_override_a_file(tmp_path: Path, monkeypatc
         assert name in config["strategy"]["_target_"]
 
 
-@pytest.mark.repeats
 def test_choices_of_other_groups_may_be_saved_likewise(tmp_path: Path) -> None:
     content = "_target_: fedsim.strategies.fedbuff.FedBuff\nbuffer_size: 7\n".encode("utf-8-sig")
     assert composed(tmp_path, "mine.yml", content, "strategy=mine")[0]["strategy"]["buffer_size"] == 7
@@ -96,7 +89,6 @@ def test_choices_of_other_groups_may_be_saved_likewise(tmp_path: Path) -> None:
 ALIASES = "a0: &a0 [1, 1]\n" + "".join(f"a{at}: &a{at} [*a{at - 1}, *a{at - 1}]\n" for at in range(1, 40))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -120,7 +112,6 @@ def test_a_wrong_file_is_rejected(text: str, said: str, tmp_path: Path) -> None:
         Assembly(*composed(tmp_path, "mine.yaml", text.encode()))
 
 
-@pytest.mark.repeats
 def test_a_printed_override_sets_exactly_its_text() -> None:
     texts = ["runs/a", "my runs", "a,b", "it's (2)", 'say "x"\\', "${seed}", "$(rm)", "null", "1e3", " Käse", "[a]"]
     compose = Composer()
@@ -129,7 +120,6 @@ def test_a_printed_override_sets_exactly_its_text() -> None:
         assert compose(read_words([word])).out == text
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["first", "first.yaml"])
 def test_a_file_with_the_name_of_our_experiment_is_named(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture

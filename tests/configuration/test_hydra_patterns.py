@@ -55,8 +55,6 @@ def values(command: str) -> dict:
     return compose_command(command.split(), "add -m")[0]
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("form", "spelled_out"),
     [
@@ -84,7 +82,6 @@ def test_a_wrong_base_is_named(name: str, message: str) -> None:
         values(f"strategy={name}")
 
 
-@pytest.mark.repeats
 def test_no_file_takes_the_place_of_one_of_fedsim_or_hydra() -> None:
     usual = values("strategy=fedasync clients=5 +debug=short")
     names = "config", "plugins", "hydra/config", "hydra/launcher/fedsim", "hydra/output/default", "clients/5"
@@ -98,13 +95,11 @@ def test_one_run_warns_of_a_grid(capsys: pytest.CaptureFixture[str]) -> None:
     assert "hydra.sweeper.params: has no effect in one run; for a sweep add -m" in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("word", "launcher"), [("experiment=serial", "basic"), ("hydra/launcher=two", "fedsim")])
 def test_a_file_chooses_the_launcher(word: str, launcher: str) -> None:
     assert plugin_choice(compose([word], RunMode.MULTIRUN), "launcher") == launcher
 
 
-@pytest.mark.slow
 def test_the_command_line_takes_precedence_over_the_grid_of_a_swept_file() -> None:
     words = ["experiment=rates,steps", "local.lr=0.5"]
     assert [" ".join(each) for each in overrides_of_runs(compose(words, RunMode.MULTIRUN), words)] == [
@@ -114,8 +109,6 @@ def test_the_command_line_takes_precedence_over_the_grid_of_a_swept_file() -> No
     ]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -132,7 +125,6 @@ def test_what_a_sweep_cannot_follow_is_rejected(words: str, message: str, capsys
     assert not Path("sweep").exists()
 
 
-@pytest.mark.slow
 def test_swept_experiments_run_their_own_grids() -> None:
     quick = ["rounds=1", "model=logistic", "clients=4", "cohort=2"]
     assert main(["run", "-m", "+experiment=rates,steps", *quick, "out=sweep"]) == 0

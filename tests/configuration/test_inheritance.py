@@ -23,8 +23,6 @@ def composed(words):
     return compose_command(words.split(), "")[0]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", sorted(path.stem for path in CONFIG_FOLDER.glob("experiment/*.yaml")))
 def test_each_experiment_takes_other_parts(name):
     words = "data=digits model=lenet partition=iid availability=markov schedule=exponential"
@@ -38,8 +36,6 @@ def test_each_experiment_takes_other_parts(name):
         assert built[group].keys() == alone[group].keys()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("text", "words", "same"),
     [
@@ -67,7 +63,6 @@ def test_the_result_is_that_of_the_plain_command(text, words, same):
     assert composed(f"experiment=mine.yaml {words}") == composed(same)
 
 
-@pytest.mark.repeats
 def test_one_line_names_what_is_left_out(caplog):
     composed("experiment=lm model=mlp")
     assert caplog.messages == ["model=mlp ignores model.every=True, model.width=32."]
@@ -78,8 +73,6 @@ def test_a_setting_of_another_part_that_has_no_effect_names_the_tilde():
         Assembly(*compose_command(["experiment=graphs", "problem=quadratic"], ""))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("words", ["first partition.alpha=1", "first ++partition.alpha=1", "typo"])
 def test_typed_and_misspelt_keys_are_still_rejected(words):
     Path("typo.yaml").write_text("partition.alpah: 1")
@@ -87,7 +80,6 @@ def test_typed_and_misspelt_keys_are_still_rejected(words):
         Assembly(*compose_command(f"partition=iid experiment={words}".split(), ""))
 
 
-@pytest.mark.slow
 def test_each_member_of_a_sweep_inherits_what_its_part_has():
     words = "experiment=defences partition=iid,dirichlet ~partition.minimum ~attack ~eval_every rounds=1 out=sweep"
     runs = fedsim.sweep(*words.split(), jobs=1)
@@ -96,7 +88,6 @@ def test_each_member_of_a_sweep_inherits_what_its_part_has():
     assert 10 not in {run.setting("partition.minimum") for run in runs}
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("strategy", "key", "value"),
     [

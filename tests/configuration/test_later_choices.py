@@ -47,8 +47,6 @@ def test_every_name_of_the_list_gives_the_users_file() -> None:
         assert choice_file(group, name, Path.cwd()) == path
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("group", "name"),
     [("experiment", "lm"), ("model", "transformer"), ("strategy", "heterofl"), ("tracker", "wandb")],
@@ -61,8 +59,6 @@ def test_the_users_file_is_composed(group: str, name: str) -> None:
     assert choices(group, Path.cwd())[name] == path
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "file"),
     [("fedadam", "conf/server/adam.yaml"), ("fedspeed", "feddyn.yaml"), ("fedpg", "conf/problem/pca.yaml")],
@@ -83,7 +79,6 @@ def test_files_that_no_release_took_are_still_not_taken() -> None:
         assert choices(group, Path.cwd())[name].is_relative_to(CONFIG_FOLDER)
 
 
-@pytest.mark.slow
 def test_the_name_of_a_users_problem_does_not_change_the_partition() -> None:
     write("conf/problem/regression.yaml", "_target_: fedsim.problems.classification.Classification\n")
     assert compose_run(["problem=regression"], Path.cwd())[1]["partition"] == "dirichlet"
@@ -93,7 +88,6 @@ def transformer() -> Logistic:
     return Logistic()
 
 
-@pytest.mark.slow
 def test_a_function_may_have_such_a_name() -> None:
     fedsim.sweep({"model": transformer, "data": "digits", "clients": 2, "cohort": 2, "rounds": 1}, out="runs", jobs=1)
     (path,) = Path("runs").glob("*/manifest.json")

@@ -49,7 +49,6 @@ def test_a_repetition_has_the_same_bits_and_name_and_spares_the_original():
         assert second.manifest[key] == first.manifest[key]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("original", "changes"),
     [
@@ -62,7 +61,6 @@ def test_overrides_act_as_on_the_original_command(original, changes):
     assert composed(f"{AGAIN} {changes}") == composed(f"{CONVEX} {original} {changes}")
 
 
-@pytest.mark.slow
 def test_a_class_without_a_yaml_file_keeps_its_name():
     with extra_choices({("strategy", "Ours"): "repeated.Ours"}):
         run(f"{CONVEX} strategy=Ours out=first")
@@ -71,7 +69,6 @@ def test_a_class_without_a_yaml_file_keeps_its_name():
     assert composed(f"{AGAIN} strategy=fedavg") == composed(CONVEX)
 
 
-@pytest.mark.slow
 def test_a_copy_keeps_its_folder_and_names_its_classes():
     words = f"{SMALL} strategy=scaffold model=logistic partition=iid out=first"
     run(words)

@@ -40,7 +40,6 @@ CHEAPER = {
 """Fewer rounds or clients for methods that take more than a few seconds with their defaults."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(choices("strategy", TESTS).keys() - {"flower"} - LONG_WITH_DEFAULTS))
 def test_a_strategy_learns_by_its_name(name: str, tmp_path: Path) -> None:
     """Strategies with defaults of their own diverge without them, some late. The others stop once they have learnt.
@@ -121,7 +120,6 @@ def test_python_has_the_same_defaults(make: Callable[[], Any], problem: str | No
     assert apply_own_defaults(make(), 100)[1] == 100
 
 
-@pytest.mark.repeats
 def test_a_run_by_name_has_the_same_bits_in_python(tmp_path: Path) -> None:
     python = fedsim.simulate(SAPO(), stop=fedsim.Stop(rounds=3), out=tmp_path / "python")
     assert hashes(python) == hashes(run("sapo", "rounds=3", out=tmp_path / "command"))
@@ -133,7 +131,6 @@ def test_a_given_problem_keeps_the_usual_rate() -> None:
     assert strategy.jobs["train"].lr == 0.1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "advice", ["fedcompass strategy.server_lr=10", "afa_cd strategy.server_lr=1 strategy.pause=30"]
 )

@@ -163,8 +163,6 @@ def check(name: str, settings: list[str], out: Path, monkeypatch: pytest.MonkeyP
         assert each.train_seconds * SPEED == pytest.approx(expected, rel=0.1, abs=2), kind
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("words", [*zip(sorted(SETTINGS)), *OPTIONS], ids=" ".join)
 def test_a_strategy_is_charged_its_flops(words: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     name, *more = words
@@ -172,8 +170,6 @@ def test_a_strategy_is_charged_its_flops(words: Any, tmp_path: Path, monkeypatch
     check(name, [*usual, *more], tmp_path, monkeypatch)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("local", RULES)
 @pytest.mark.parametrize("name", OWN_STEPS)
 def test_a_strategy_with_a_local_rule_is_charged_their_flops(
@@ -200,7 +196,6 @@ def test_kept_features_are_charged_as_in_a_plain_loop() -> None:
     assert simulator.flops < expected / 2
 
 
-@pytest.mark.slow
 def test_slim_kl_says_that_its_solver_is_not_counted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run("slim_kl", *DEVICES, *SMALLEST["slim_kl"], "rounds=1", out=tmp_path)
     assert "are not counted, so times are too short" in caplog.text

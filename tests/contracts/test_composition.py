@@ -61,7 +61,6 @@ def part(group: str, name: str) -> dict[str, Any]:
     return node
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in NAMES if preset(CONF / f"strategy/{name}.yaml") is None])
 def test_every_local_rule_and_server_runs_under_a_strategy_or_is_refused_in_one_line(name: str) -> None:
     """With another local rule and server, a preset is the strategy that it is made of."""
@@ -95,7 +94,6 @@ def test_every_local_rule_and_server_runs_under_a_strategy_or_is_refused_in_one_
     assert all((("sgd", server) in ran) == takes_server for server in SERVER if server != "plain")
 
 
-@pytest.mark.slow
 def test_the_command_line_takes_them_by_name_and_says_why_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -189,8 +187,6 @@ def test_these_are_all_that_take_a_server() -> None:
     assert found == sorted(TAKERS)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", sorted(set(TAKERS) - {"fedamd", "fedavg_m", "scaffold", "scaffold_m"})
 )  # their steps depend on the model
@@ -205,8 +201,6 @@ def test_momentum_adds_up_the_steps_of_any_strategy(name: str) -> None:
         np.testing.assert_allclose(found, velocity, rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", TAKERS)
 def test_no_momentum_is_the_plain_step_to_the_bit(name: str) -> None:
     make, rule = TAKERS[name], fedsim.LocalSGD(lr=0.05, steps=3)
@@ -215,7 +209,6 @@ def test_no_momentum_is_the_plain_step_to_the_bit(name: str) -> None:
     assert (trajectory(make(rule, fedsim.Momentum(0.3)))[2:] != plain[2:]).any()
 
 
-@pytest.mark.repeats
 def test_one_server_optimizer_given_to_several_runs_begins_each_afresh() -> None:
     server = fedsim.Momentum(0.6)
     first, second = (trajectory(FedAvg(server=server)) for _ in range(2))
@@ -266,7 +259,6 @@ RULES = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", RULES)
 def test_fedcompass_and_fedbuff_schedule_other_local_rules(kind: str) -> None:
     rule, expected = RULES[kind]
@@ -283,7 +275,6 @@ def test_fedcompass_and_fedbuff_schedule_other_local_rules(kind: str) -> None:
     np.testing.assert_allclose(models[1], expected(6)[[1, 2, 1, 3]].mean(axis=0), rtol=1e-12)
 
 
-@pytest.mark.repeats
 def test_afa_sends_the_mean_of_whatever_its_steps_follow() -> None:
     for kind in RULES:
         rule, expected = RULES[kind]
@@ -350,7 +341,6 @@ def test_a_strategy_without_the_constructor_of_its_base_is_recorded_and_takes_no
         Assembly(config, {"server": "adam"})
 
 
-@pytest.mark.slow
 def test_the_scheduler_drives_another_rule_of_aggregation_and_is_saved_with_it(tmp_path: Path) -> None:
     def run(**more: Any) -> fedsim.Run:
         system, stop = plain_system(Given(*SPEEDS)), fedsim.Stop(time_limit=30.0)
@@ -371,7 +361,6 @@ def composed(*words: str) -> tuple[dict[str, Any], dict[str, str]]:
     return compose_run(words, TESTS)
 
 
-@pytest.mark.slow
 def test_a_preset_is_the_configuration_of_its_parts_under_its_own_name() -> None:
     for name, parts in {
         "fedavgm": ["strategy=fedavg", "server=momentum"],
@@ -386,7 +375,6 @@ def test_a_preset_is_the_configuration_of_its_parts_under_its_own_name() -> None
         assert config == composed(*parts)[0]
 
 
-@pytest.mark.repeats
 def test_values_and_experiments_come_after_a_preset() -> None:
     config, chosen = composed("experiment=first", "strategy=fedadam", "server.beta1=0.5", "local=sam")
     assert (chosen["strategy"], config["server"]["beta1"], config["rounds"]) == ("fedadam", 0.5, 40)
@@ -395,7 +383,6 @@ def test_values_and_experiments_come_after_a_preset() -> None:
     assert (chosen["strategy"], config["round"]["sampling"]) == ("average_participating", "binomial")
 
 
-@pytest.mark.slow
 def test_a_preset_of_the_users_own_is_checked_as_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "# Mine\ndefaults:\n  - /strategy/fedbuff@strategy\n  - override /server: yogi\nserver:\n  lr: 0.5\n"
     (tmp_path / "conf/strategy").mkdir(parents=True)
@@ -409,7 +396,6 @@ def test_a_preset_of_the_users_own_is_checked_as_well(tmp_path: Path, monkeypatc
             compose_run([f"strategy={name}", "server=adam"], tmp_path)
 
 
-@pytest.mark.slow
 def test_reports_name_a_preset_and_do_not_repeat_what_its_name_says(tmp_path: Path) -> None:
     small = ["problem=quadratic", "clients=4", "cohort=2", "rounds=1"]
     for number, words in enumerate(
@@ -433,7 +419,6 @@ def test_reports_name_a_preset_and_do_not_repeat_what_its_name_says(tmp_path: Pa
     }
 
 
-@pytest.mark.repeats
 def test_reports_mention_the_settings_of_a_preset_that_were_changed(tmp_path: Path) -> None:
     small = ["problem=quadratic", "clients=4", "cohort=4", "rounds=1"]
     for name, words in {
@@ -469,7 +454,6 @@ class Mine(fedsim.LocalSGD):
         return {**super().finish(ctx, x), "tasks": ctx.state["tasks"]}
 
 
-@pytest.mark.repeats
 def test_scaffold_corrects_the_steps_of_a_rule_of_ones_own() -> None:
     seen: dict[int, Tensor] = {}
     ends = []

@@ -54,7 +54,6 @@ def test_every_model_is_that_of_a_second_computation(name: str, rho: float) -> N
         np.testing.assert_allclose(c_i, hand.c_i, atol=1e-10)
 
 
-@pytest.mark.repeats
 def test_both_gradients_of_a_step_share_their_noise() -> None:
     """One step from x^0 = x^{-1} with g = 0: (g + noise) - (1 - beta) (g + noise), so beta of FedAvg's step."""
     local = LocalSGD(lr=0.1, steps=1)
@@ -73,8 +72,6 @@ def test_control_variates_reach_the_optimum_with_a_quarter_of_the_clients(name: 
     assert distances(METHODS[name](LocalSGD(lr=0.2, steps=5), beta=0.2), 125, **dozen())[-1] < 1e-10
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedavg", "fedavg_m", "fedavg_m_vr"])
 def test_without_control_variates_the_sampling_shows(name: str) -> None:
     """The same for 60 rounds; the control of the test above."""
@@ -83,9 +80,7 @@ def test_without_control_variates_the_sampling_shows(name: str) -> None:
     assert distances(strategy, 60, **dozen())[6:].min() > 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*METHODS, "fedavg"])
-@pytest.mark.long
 def test_in_the_long_run_only_control_variates_are_exact(name: str) -> None:
     """20 bowls in ten dimensions, 5 a round, eta = 0.05, 5 steps, beta = 0.2, gamma = eta K; FedAvg-M and its VR keep
     the floor that FedAvg has."""
@@ -95,8 +90,6 @@ def test_in_the_long_run_only_control_variates_are_exact(name: str) -> None:
     assert found[-1] < 1e-12 if name in CORRECTED else found[50:].min() > 0.01
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "stragglers"), [("scaffold-II", "cancel"), *((name, "late") for name in CORRECTED)])
 def test_deadlines_and_results_that_are_dropped_do_not_show(name: str, stragglers: str) -> None:
     """Speeds and times differ, so that many results are dropped; eta = 0.2, 3 steps, beta = 0.4."""
@@ -122,8 +115,6 @@ class ByAutograd(Classification):
         return None
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_in_a_stack_those_who_have_finished_neither_move_nor_count(name: str) -> None:
     """Clients of different numbers of steps side by side, and one after another by another path."""
@@ -147,7 +138,6 @@ VECTORS = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", METHODS)
 def test_what_travels_is_counted(name: str) -> None:
     """In vectors of four items of 8 bytes; the VR methods send one number more."""
@@ -167,7 +157,6 @@ def test_settings_that_would_come_back_with_the_momentum_are_refused(name: str) 
             METHODS[name](LocalSGD(), beta=beta)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", METHODS)
 def test_a_step_costs_as_many_gradients_as_it_takes(name: str) -> None:
     def check_seconds(local: LocalSGD) -> float:
@@ -179,7 +168,6 @@ def test_a_step_costs_as_many_gradients_as_it_takes(name: str) -> None:
     assert check_seconds(fedsim.SAM(steps=3)) == 6 * gradients
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["scaffold-II", "scaffold_m", "scaffold_m_vr"])
 def test_the_control_variates_of_sharpness_aware_clients_are_means_of_their_gradients(name: str) -> None:
     """One step and rho: c_i is the gradient of the bowl at the end of the ascent step from the start."""

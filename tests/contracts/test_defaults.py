@@ -23,7 +23,6 @@ def defaults_of(target: Any) -> dict[str, Any]:
     return {each.name: each.default for each in parameters if each.default is not each.empty}
 
 
-@pytest.mark.repeats
 def test_a_run_in_python_and_one_on_the_command_line_are_the_same(tmp_path: Path) -> None:
     """The hashes hold everything that happened: who was asked when, what it cost, and what was learnt."""
     there = fedsim.simulate(FedAvg(), stop=fedsim.Stop(rounds=2))
@@ -34,7 +33,6 @@ def test_a_run_in_python_and_one_on_the_command_line_are_the_same(tmp_path: Path
     assert there.metrics.equals(here.metrics)
 
 
-@pytest.mark.repeats
 def test_what_a_preset_implies_is_no_setting_without_effect() -> None:
     """The schedule of DFedAvgM can be simulated without training, though its name sets a momentum."""
     Assembly(*compose_run(["strategy=dfedavgm", "problem=none"], TESTS))
@@ -49,7 +47,6 @@ def test_the_keys_of_a_run_have_the_defaults_of_simulate() -> None:
     assert {key: config[key] for key in keys} == {key: given[key] for key in keys}
 
 
-@pytest.mark.sample(46)
 @pytest.mark.parametrize(
     ("group", "name"),
     [(group, name) for group in BASE_CLASSES for name, path in choices(group, TESTS).items() if preset(path) is None],

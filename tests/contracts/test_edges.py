@@ -170,7 +170,6 @@ def test_zero_length_tasks_arrive_one_nanosecond_later(local):
     assert applied.steps.sum() == 0
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_no_strategy_livelocks_on_devices_that_take_no_time(kind):
     run = simulate(kind(ONE_STEP), fedsim.Stop(rounds=5), compute=Given(*[0.0] * 8), clients=8, cohort=4)
@@ -181,14 +180,12 @@ def test_no_strategy_livelocks_on_devices_that_take_no_time(kind):
 # ---- presence ------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_nobody_ever_online_is_an_error_that_says_so(kind):
     with pytest.raises(fedsim.SimulationError, match=rf"0 of 4 clients online.*{kind.__name__} waits"):
         simulate(kind(ONE_STEP), fedsim.Stop(rounds=1), availability=Scripted(absent=range(4)), clients=4)
 
 
-@pytest.mark.repeats
 def test_nobody_ever_online_slot_after_slot_is_an_error_too(monkeypatch):
     monkeypatch.setattr("fedsim.simulation.engine.MAXIMUM_IDLE_CHANGES", 3000)  # 100,000 take a while
     with pytest.raises(fedsim.SimulationError, match=r"only changed which clients are online.*0 of 4 clients"):
@@ -202,7 +199,6 @@ def test_nobody_online_ends_at_the_time_limit():
     assert run.metrics.time.tolist() == [0.0, 1000.0]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_a_server_waits_until_somebody_comes(kind):
     presence = Scripted((50.0, 2, True), absent=range(4))
@@ -220,7 +216,6 @@ def test_a_round_goes_on_with_who_is_online():
 # ---- sizes ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_clients_with_one_example_or_none(tmp_path, weighting):
     problem = tiny(tmp_path, examples=5, clients=8)
@@ -238,8 +233,6 @@ def test_clients_with_one_example_or_none(tmp_path, weighting):
     assert not torch.allclose(expected, start, atol=1e-3)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_the_server_waits_while_only_clients_without_examples_are_online(tmp_path, kind):
     problem = tiny(tmp_path, examples=2, clients=6)
@@ -279,7 +272,6 @@ def test_a_target_met_at_the_start_ends_the_run_there(kind):
     assert torch.equal(run.model["x"], torch.zeros(10, dtype=torch.float64))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_a_time_limit_in_mid_round_ends_the_run_exactly_there(kind):
     run = simulate(
@@ -308,13 +300,11 @@ def test_other_limits_end_the_run_with_the_instant_in_which_they_are_met():
         assert (run.summary["stopped"], run.summary["round"]) == (why, rounds)
 
 
-@pytest.mark.slow
 def test_everybody_always_dropping_out_is_an_error_that_says_so():
     with pytest.raises(fedsim.SimulationError, match=r"all lost without one result \(the last one: dropped\)"):
         simulate(FedAvg(ONE_STEP), fedsim.Stop(updates=1), faults=Faults(1.0), clients=2, cohort=2)
 
 
-@pytest.mark.repeats
 def test_asking_an_offline_client_again_and_again_is_an_error_that_says_so():
     strategy = Hooks(
         start=lambda self, fed: fed.dispatch(0), on_lost=lambda self, fed, task, why: fed.dispatch(task.client)
@@ -323,8 +313,6 @@ def test_asking_an_offline_client_again_and_again_is_an_error_that_says_so():
         simulate(strategy, fedsim.Stop(rounds=1), availability=Scripted(absent=[0]), clients=2)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("handler", ["schedule", "on_timer"])
 def test_time_that_stands_still_is_an_error(handler):
     strategy = Hooks(
@@ -339,7 +327,6 @@ def test_a_strategy_that_waits_for_nothing_is_named():
         simulate(Hooks(), fedsim.Stop(rounds=1))
 
 
-@pytest.mark.repeats
 def test_a_timer_may_be_set_for_now_after_months_of_virtual_time():
     # Past 2^52 ns (52 days) seconds no longer give back every nanosecond: fed.now must be good enough all the same.
     def on_timer(self, fed, timer):
@@ -371,13 +358,11 @@ def test_the_end_of_the_clock_is_an_error_and_no_task_takes_no_time():
         )
 
 
-@pytest.mark.repeats
 def test_a_deadline_that_nobody_can_meet_is_an_error():
     with pytest.raises(fedsim.SimulationError, match="look at faults, availability and deadlines"):
         simulate(FedAvg(ONE_STEP, round=fedsim.Round(deadline=0.001)), fedsim.Stop(updates=3), clients=5, cohort=5)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", EVERY_STRATEGY)
 def test_a_strategy_object_serves_one_run(strategy):
     used = strategy(ONE_STEP)

@@ -14,7 +14,6 @@ from support.every_strategy import (
     NAMES,
     PEERS,
     QUADRATIC,
-    QUICK,
     SMALL,
     SMALL_OTHERWISE,
     SMALLEST,
@@ -41,8 +40,6 @@ def test_every_name_is_tested_once() -> None:
     assert sorted([*NAMES, *SMALLEST, "flower"]) == sorted(choices("strategy", TESTS))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", sorted(SMALLEST))
 def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_path: Path) -> None:
     settings, instants, parts = [*SMALLEST[name], "rounds=6", "eval_every=6"], list[Any](), tmp_path / "parts"
@@ -57,9 +54,7 @@ def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_p
     assert resumed.instants[0] > 0
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None:
     """Quick and rough; the full guard against errors of sign or unit is the slow one below."""
     runs: list[Any] = []  # the simulation, once for each instant
@@ -74,7 +69,6 @@ def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None
     assert name in VARIANTS or is_plain == (name not in OWN_RULES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "async_diloco"])  # DyLU and DiLoCo take a minute
 def test_seventy_percent_of_the_test_images_are_right(name: str, tmp_path: Path) -> None:
     """On the embedded images, an MLP, Dirichlet(0.3) labels, unequal speeds: no error of sign or unit survives this."""
@@ -106,8 +100,6 @@ ASKED = {"fedamd", "rerce", "rerce_clu"}
 """In which tasks of several kinds differ: of each kind in ``test_fedamd`` and ``test_rerce``."""
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in ASKED])
 def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, tmp_path: Path) -> None:
     short = ["problem=quadratic", "problem.dimension=7", "clients=6", "cohort=3", "rounds=3", "topology=ring"]
@@ -127,9 +119,7 @@ def test_results_that_were_used_cost_the_vectors_that_the_file_says(name: str, t
 # ---- the same bits, however it was run -----------------------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tmp_path: Path) -> None:
     whole, parts = tmp_path / "whole", tmp_path / "parts"
     settings = [*QUADRATIC, "checkpoint.events=null"]
@@ -151,9 +141,7 @@ def test_a_run_that_is_stopped_three_times_ends_with_the_same_bits(name: str, tm
 SCRIPTED_OTHERWISE = {"known_probability": ["strategy.probability=0.5"]}  # no script says how often anybody comes
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
     leaving = [(2.5, client, False) for client in range(12)]
     for number, presence in enumerate((Scripted(absent=tuple(range(12))), Scripted(*leaving))):
@@ -165,7 +153,6 @@ def test_a_run_to_which_nobody_comes_says_so(name: str, tmp_path: Path) -> None:
             assembly.run()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted({"fedavg", "fedbuff"} | OWN_RULES))
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_bits(name: str, tmp_path: Path) -> None:

@@ -29,7 +29,6 @@ from fedsim.topology import (
 )
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("graph", GRAPHS, ids=NAMES)
 def test_the_three_methods_equal_plain_loops(graph: Topology) -> None:
     nodes, rounds, eta, theta = 9, 7, 0.2, 0.8
@@ -77,7 +76,6 @@ def stretched(w: NDArray[np.float64], x: NDArray[np.float64]) -> NDArray[np.floa
     return c + (a - c) * np.sqrt(s / a.var(axis=1))[:, None]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("method", [DPSGD, DFedAvg])
 def test_variances_are_kept_by_the_mean_in_a_run_from_different_starts(method: Any) -> None:
     nodes, eta, problem = 6, 0.1, Matrices(12)
@@ -99,7 +97,6 @@ def test_variances_are_kept_by_the_mean_in_a_run_from_different_starts(method: A
             simulate(method(topology=Grid(), **{setting: True}), nodes, 1)
 
 
-@pytest.mark.repeats
 def test_every_directed_edge_carries_one_model_per_round_and_nothing_else_travels() -> None:
     for graph, degree in ((Ring(), 2), (Full(), 9), (Exponential(), 6), (Grid(), 2.6)):
         for method in (DPSGD, DFedAvg):
@@ -112,7 +109,6 @@ def test_every_directed_edge_carries_one_model_per_round_and_nothing_else_travel
             assert (run.events[["up_bytes", "down_bytes"]] == 0).all(axis=None)
 
 
-@pytest.mark.repeats
 def test_a_round_of_dfedavg_is_the_slowest_node_and_then_the_slowest_link() -> None:
     # 40 bytes to each of two neighbours at 0.64 kbit/s up take a second, plus a quarter of latency.
     network = ConstantNetwork(down=1.0, up=0.00064, latency=0.25)
@@ -127,7 +123,6 @@ def test_a_round_of_dfedavg_is_the_slowest_node_and_then_the_slowest_link() -> N
     assert together.metrics.time.tolist() == [0.0, 4.25, 8.5, 12.75, 17.0]
 
 
-@pytest.mark.repeats
 def test_a_node_whose_work_is_lost_mixes_what_it_has() -> None:
     class Unlucky(fedsim.devices.Faults):
         def dropouts(self, clients: Any, nth: Any) -> Any:

@@ -101,8 +101,6 @@ def assert_agree(found: list[TaskResult], expected: list[TaskResult]) -> None:
 # ---- steps -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_more_steps_add_no_waits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.core.step_losses._STEPS_AT_ONCE", 2)
@@ -128,7 +126,6 @@ METHODS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_the_steps_of_a_method_do_not_wait(method: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(
@@ -163,7 +160,6 @@ class Reversing(nn.Module):
         return x
 
 
-@pytest.mark.repeats
 def test_a_stack_has_fused_backward_passes_and_calls_hooks() -> None:
     problem, jobs = problem_of(cnn().insert(2, Reversing())), {"train": fedsim.LocalSGD(batch_size=2)}
     expected = trainer_for(problem, jobs, Randomness(0)).train(tasks_of(problem, 2))
@@ -188,8 +184,6 @@ class Overwriting(ScaffoldSteps):
         return payload
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("way", ["together", "alone", "sent to a worker"])
 @pytest.mark.parametrize("name", ["chain", "private head", "augmentation", "BatchNorm"])
 def test_tasks_copy_only_their_inputs_and_results(name: str, way: str) -> None:

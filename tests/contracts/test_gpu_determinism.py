@@ -66,13 +66,11 @@ def is_stacked(model: nn.Module, pool: dict[str, bool]) -> bool:
     return ways == {"in stacks, by vmap"}
 
 
-@pytest.mark.slow
 def test_fused_attention_is_strict_and_has_no_mark() -> None:
     assert not is_marked(simulate(network(Late(99), nn.Dropout()), pool=FUSED))
     assert set(MODES) == {STRICT}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["one by one", "stacks", "private"])
 def test_a_rejected_task_is_repeated_from_its_inputs(kind: str, caplog) -> None:
     layers = [nn.BatchNorm1d(6, momentum=None), nn.Dropout()] if kind == "one by one" else []
@@ -86,7 +84,6 @@ def test_a_rejected_task_is_repeated_from_its_inputs(kind: str, caplog) -> None:
     assert caplog.text.count("no deterministic implementation") == 1
 
 
-@pytest.mark.slow
 def test_a_resumed_run_keeps_its_mode_and_its_mark(tmp_path: Path) -> None:
     model = network(Late(), nn.Dropout())
     with pytest.raises(Interrupted):
@@ -96,7 +93,6 @@ def test_a_resumed_run_keeps_its_mode_and_its_mark(tmp_path: Path) -> None:
     assert set(MODES) == {WARNS}
 
 
-@pytest.mark.slow
 def test_a_rejected_loss_does_not_move_to_the_cpu() -> None:
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
         if outputs.device == DEVICE and outputs.requires_grad:
@@ -106,7 +102,6 @@ def test_a_rejected_loss_does_not_move_to_the_cpu() -> None:
     assert is_marked(simulate(network(), problem={"loss": loss}, pool=FUSED))
 
 
-@pytest.mark.slow
 def test_torchs_warning_marks_each_run() -> None:
     def score(outputs: Tensor, targets: Tensor) -> float:
         unrepeatable()
@@ -116,7 +111,6 @@ def test_torchs_warning_marks_each_run() -> None:
     assert is_marked(simulate(network(), problem={"metrics": {"score": score}}))
 
 
-@pytest.mark.slow
 def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
     torch.use_deterministic_algorithms(True)
     try:
@@ -126,7 +120,6 @@ def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
         torch.use_deterministic_algorithms(False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stacks", "unchanged stacks", "server", "private", "fused", "unchanged", "cpu"])
 def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(kind: str, tmp_path, caplog) -> None:
     def run(**more: object) -> fedsim.Run:
@@ -169,7 +162,6 @@ def test_a_resumed_run_gives_busy_workers_the_same_stacks(tmp_path: Path, monkey
     assert stacks == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "flags"), [({}, (WARNS, False)), (FUSED, (STRICT, True)), ({"deterministic": False}, (0, True))]
 )
@@ -186,13 +178,11 @@ def test_the_trial_of_stacks_has_the_flags_of_the_training(pool: dict[str, bool]
     assert seen == {flags}
 
 
-@pytest.mark.slow
 def test_an_operation_that_the_strict_mode_rejects_does_not_rule_out_stacks() -> None:
     assert is_stacked(network(Late(0)), FUSED)
     assert MODES[:2] == [STRICT, WARNS]
 
 
-@pytest.mark.slow
 def test_the_rounding_of_tf32_does_not_rule_out_stacks() -> None:
     class Rounding(nn.Module):
         def forward(self, x: Tensor) -> Tensor:

@@ -66,7 +66,6 @@ def is_marked(run: fedsim.Run) -> bool:
     return any("not deterministic (pool.deterministic=false)" in line for line in make_report([run]).warnings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_free", [False, True])
 def test_training_and_evaluation_keep_the_flags_only_on_request(is_free: bool) -> None:
     CUDNN.benchmark = True
@@ -77,7 +76,6 @@ def test_training_and_evaluation_keep_the_flags_only_on_request(is_free: bool) -
     assert is_marked(run) == ("deterministic" in run.manifest["execution"]) == is_free
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", [False, True])
 def test_a_run_is_marked_if_any_part_was_not_deterministic(first: bool, tmp_path: Path) -> None:
     def interrupt(sim: Any) -> None:
@@ -94,7 +92,6 @@ def test_a_run_is_marked_if_any_part_was_not_deterministic(first: bool, tmp_path
     assert is_marked(fedsim.load(out))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("owner", "flag", "value"), [(CUDNN, "allow_tf32", False), (CUDNN.conv, "fp32_precision", "ieee")]
 )
@@ -134,7 +131,6 @@ def test_a_small_run_on_a_cpu_seeks_no_gpu_and_stays_deterministic(monkeypatch, 
     assert "pool.deterministic=false: has no effect on a CPU" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("gpu", ["cuda", "Apple GPU", None])
 def test_an_idle_gpu_is_noted_once(gpu: str | None, monkeypatch, caplog) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: gpu == "cuda")

@@ -17,8 +17,6 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
 from fedsim.training import private
 
-pytestmark = pytest.mark.slow
-
 CPU, AT_SERVER = {"device": "cpu"}, {"server_examples": 0.2}
 SEEN: list[tuple[Any, ...]] = []
 

@@ -79,7 +79,6 @@ WAYS = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_training_set_is_uploaded_once_or_in_batches_with_the_same_bits(way: str, fail, caplog) -> None:
     with Traffic() as traffic:
@@ -94,7 +93,6 @@ def test_a_training_set_is_uploaded_once_or_in_batches_with_the_same_bits(way: s
         assert in_batches.waits.total() <= traffic.waits.total()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["private vmap", "private chain", "vmap"])
 def test_a_run_frees_its_training_set_without_the_garbage_collector(way: str, monkeypatch) -> None:
     WAYS[way]()  # the first run imports parts of torch that keep their callers' frames
@@ -113,14 +111,12 @@ def test_a_run_frees_its_training_set_without_the_garbage_collector(way: str, mo
         gc.enable()
 
 
-@pytest.mark.slow
 def test_a_training_set_leaves_half_of_the_free_memory(monkeypatch) -> None:
     for name, value in (("mem_get_info", (60, 1000)), ("memory_reserved", 30), ("memory_allocated", 11)):
         monkeypatch.setattr(torch.cuda, name, lambda _, value=value: value)
     assert device_examples.DeviceExamples(torch.device("cuda")).place(torch.zeros(10))[0].is_cpu
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("text", ["CUDA error: CUBLAS_STATUS_ALLOC_FAILED", "MPS backend out of memory (MPS"])
 @pytest.mark.parametrize("other", [nn.Dropout(), nn.GELU()])
 def test_a_step_gets_smaller_micro_batches(text: str, other: nn.Module) -> None:
@@ -130,7 +126,6 @@ def test_a_step_gets_smaller_micro_batches(text: str, other: nn.Module) -> None:
     simulate(model, problem={"micro_batch": 4})
 
 
-@pytest.mark.slow
 def test_the_trial_of_stacks_and_the_smallest_batch_have_remedies() -> None:
     with pytest.raises(fedsim.ConfigError, match=r"try problem.micro_batch=2$"):
         simulate(network(Hungry(2)))
@@ -139,7 +134,6 @@ def test_the_trial_of_stacks_and_the_smallest_batch_have_remedies() -> None:
         simulate(network(Hungry(0)), problem={"micro_batch": 1})
 
 
-@pytest.mark.slow
 def test_private_gradients_get_smaller_micro_batches(fail) -> None:
     for examples in range(5, 50):
         fail((examples, SIZE))
@@ -148,7 +142,6 @@ def test_private_gradients_get_smaller_micro_batches(fail) -> None:
     simulate(network(nn.GELU()), privacy=fedsim.ExampleNoise(), problem={"micro_batch": 4})
 
 
-@pytest.mark.slow
 def test_a_stack_whose_inputs_do_not_fit_is_divided(fail, caplog) -> None:
     fail((2, 1))  # the learning rates
     simulate(network(), pool={"group": 1})
@@ -157,7 +150,6 @@ def test_a_stack_whose_inputs_do_not_fit_is_divided(fail, caplog) -> None:
     assert "try pool.group=1" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(6, 4), (SIZE,), (1, 1)])
 def test_a_model_or_a_start_that_does_not_fit_is_one_line(shape: tuple[int, ...], fail) -> None:
     fail(shape)
@@ -165,7 +157,6 @@ def test_a_model_or_a_start_that_does_not_fit_is_one_line(shape: tuple[int, ...]
         simulate(network(nn.Dropout()))
 
 
-@pytest.mark.slow
 def test_an_evaluation_takes_smaller_batches(caplog) -> None:
     small, whole = (simulate(network(Hungry(most, False)), problem={"client_test": 0.2}) for most in (3, 99))
     assert "it takes smaller batches" in caplog.text
@@ -174,7 +165,6 @@ def test_an_evaluation_takes_smaller_batches(caplog) -> None:
         simulate(network(Hungry(0, False)))
 
 
-@pytest.mark.slow
 def test_the_servers_passes_get_smaller_micro_batches() -> None:
     model, problem = network(Hungry(12, False)), {"server_examples": 0.2}
     with pytest.raises(fedsim.SimulationError, match=r"server's examples; set a small problem.micro_batch"):
@@ -182,7 +172,6 @@ def test_the_servers_passes_get_smaller_micro_batches() -> None:
     simulate(model, FedDF(rule(), steps=1), problem | {"micro_batch": 12})
 
 
-@pytest.mark.slow
 def test_a_ray_worker_passes_its_warning_and_its_error_to_the_driver(fail) -> None:
     problem = fedsim.Classification(DATA, network(nn.GELU()), Iid())
     problem.prepare(2, Randomness(0))

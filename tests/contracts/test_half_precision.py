@@ -38,7 +38,6 @@ def test_the_mean_of_equal_updates_is_that_update(dtype: torch.dtype) -> None:
     torch.testing.assert_close(mean([update] * 1000), update, rtol=0, atol=0)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("server", [Momentum(0.999), NesterovMomentum(0.99, 300), Adagrad(), Adam(), Yogi()])
 def test_server_optimizers_round_their_result_only(server: PlainStep, dtype: torch.dtype) -> None:
     half, exact, step = copy.deepcopy(server), copy.deepcopy(server), torch.tensor([1e-4, 0.03, -1.0]).to(dtype)
@@ -47,7 +46,6 @@ def test_server_optimizers_round_their_result_only(server: PlainStep, dtype: tor
     torch.testing.assert_close(found, expected.to(dtype), rtol=torch.finfo(dtype).eps, atol=0)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("keep_variance", [False, True])
 def test_gossip_keeps_equal_models(keep_variance: bool, dtype: torch.dtype) -> None:
     first, last = (
@@ -56,8 +54,6 @@ def test_gossip_keeps_equal_models(keep_variance: bool, dtype: torch.dtype) -> N
     torch.testing.assert_close(dict(last), dict(first), rtol=0, atol=0)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make", "total"),
     [

@@ -67,8 +67,6 @@ def required(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
     }
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(14)
 @pytest.mark.parametrize(("group", "name"), CASES)
 def test_a_hostile_value_is_taken_or_refused_in_one_line(
     group: str, name: str, required: dict[tuple[str, str], dict[str, Any]]

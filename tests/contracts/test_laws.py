@@ -58,7 +58,6 @@ def assert_staleness_is_conserved(run, in_flight, buffer):
     assert run.summary["mean_staleness"] == pytest.approx(applied.staleness.mean(), abs=1e-12)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.parametrize(("in_flight", "buffer"), [(2, 1), (6, 4), (12, 12), (20, 5)])
 def test_mean_staleness_of_fedbuff_is_in_flight_less_one_over_buffer(law, in_flight, buffer):
@@ -71,7 +70,6 @@ def test_mean_staleness_of_fedbuff_is_in_flight_less_one_over_buffer(law, in_fli
     assert_staleness_is_conserved(run, in_flight, buffer)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.parametrize(("in_flight", "clients"), [(3, 30), (10, 10), (25, 60)])
 def test_mean_staleness_of_fedasync_is_in_flight_less_one(law, in_flight, clients):
@@ -117,7 +115,6 @@ def assert_round_length(run, mean_task, waited, asked):
     return lengths
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("cohort", "clients"), [(1, 5), (8, 8), (12, 30)])
 def test_a_synchronous_round_of_exponential_tasks_lasts_the_mean_times_the_harmonic_number(cohort, clients):
     model = compute.ConstantCompute(mean=0.5, jitter=1.0, jitter_law="exponential")
@@ -127,7 +124,6 @@ def test_a_synchronous_round_of_exponential_tasks_lasts_the_mean_times_the_harmo
     assert_round_length(run, 3 * 0.5, cohort, cohort)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("cohort", "share", "asked"), [(4, 2.0, 8), (8, 1.25, 10), (10, 1.1, 11)])
 def test_over_selection_waits_for_an_order_statistic(cohort, share, asked):
     model = compute.ConstantCompute(mean=1.0, jitter=1.0, jitter_law="exponential")
@@ -171,7 +167,6 @@ def share_error(up, down, span, clients):
     return share, math.sqrt(2 * share * (1 - share) * memory / (span * clients))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("up", "down"), [(30.0, 10.0), (5.0, 20.0)])
 def test_markov_clients_are_online_for_their_share_of_the_run(up, down):
     census = Census()
@@ -193,7 +188,6 @@ class Everybody(fedsim.Strategy):
             fed.dispatch(fed.idle())
 
 
-@pytest.mark.slow
 def test_clients_that_pause_do_work_for_their_share_of_the_run():
     up, down, span, clients = 8.0, 4.0, 200.0, 30
     system = plain_system(
@@ -229,7 +223,6 @@ class Talkative(FedAvg):
         return {"a": torch.zeros(3, dtype=torch.float32), "b": torch.zeros(2, dtype=torch.int64)}
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", [0, 1])
 @pytest.mark.parametrize("kind", [FedAvg, FedAsync, FedBuff])
 def test_bytes_in_events_are_the_ledgers_and_tensors_times_item_size(kind, seed):
@@ -308,7 +301,6 @@ CUTS = [
 ]
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("way", ["cancel", "deadline", "offline", "end of the run"])
 @pytest.mark.parametrize(("at", "down", "up"), CUTS)
 def test_a_cut_transfer_counts_up_to_the_cut(way, at, down, up):
@@ -342,7 +334,6 @@ class Slow(fedsim.Quadratic):
         return super().gradient(x, client, batch, seed)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 def test_virtual_time_never_reads_the_wall_clock(kind):
     def run(problem):
@@ -379,7 +370,6 @@ class Picking(fedsim.Strategy):
             fed.stop("done")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("clients", "k", "idle"), [(40, 1, 37), (40, 9, 30), (40, 3, 4), (40, 30, 37), (7, 3, 5)])
 def test_picks_are_uniform_over_the_idle_whichever_way_they_are_drawn(clients, k, idle):
     # By trial where many are idle, from the list of the idle where few are or many are wanted.

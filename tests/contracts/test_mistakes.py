@@ -33,7 +33,6 @@ BAD_DISPATCHES = {
 }
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("mistake", BAD_DISPATCHES)
 def test_a_wrong_request_is_refused(mistake):
     act, expected = BAD_DISPATCHES[mistake]
@@ -63,7 +62,6 @@ BAD_REPLIES = {
 }
 
 
-@pytest.mark.repeats_except(4)
 @pytest.mark.parametrize("mistake", BAD_REPLIES)
 def test_a_wrong_use_of_a_reply_is_refused(mistake):
     act, expected = BAD_REPLIES[mistake]
@@ -83,7 +81,6 @@ NO_MODELS = {
 }
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("mistake", NO_MODELS)
 def test_what_is_no_model_is_refused_with_the_method_that_made_it(mistake):
     made, found = NO_MODELS[mistake]
@@ -137,7 +134,6 @@ SICKNESSES = {
 }
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("sickness", SICKNESSES)
 def test_a_malformed_result_is_rejected_counted_and_never_averaged(sickness):
     class Ill(Sick):
@@ -258,7 +254,6 @@ class Vandal(Tidy):
                 array[:] = 0
 
 
-@pytest.mark.repeats
 def test_a_strategy_that_writes_to_what_it_was_handed_changes_nothing():
     def run(strategy):
         return simulate(
@@ -337,7 +332,6 @@ def test_starting_vectors_are_one_for_all_or_one_each():
     assert dict(strategy.log) == expected
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", EVERY_STRATEGY)
 def test_local_rules_cannot_spoil_each_others_start(kind):
     class Rough(fedsim.LocalSGD):

@@ -68,7 +68,6 @@ def test_a_run_that_began_without_the_kernel_goes_on_with_torch(
 
 
 @needs_kernel
-@pytest.mark.slow
 def test_so_do_a_command_and_the_member_of_a_sweep(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     words, out = ["rounds=3", "clients=4", "cohort=2", "model.hidden=4", "local.steps=2"], tmp_path / "run"
     with monkeypatch.context() as patch:
@@ -129,7 +128,6 @@ class Watching(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("allowed", [False, True])
 def test_attention_is_fused_only_on_request(allowed: bool) -> None:
     pool = pool_on_device()

@@ -117,8 +117,6 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(("problem", "kernel"), PATHS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_a_gradient_of_ones_own_is_what_everybody_follows(strategy: str, problem: str, kernel: str) -> None:
@@ -129,8 +127,6 @@ def test_a_gradient_of_ones_own_is_what_everybody_follows(strategy: str, problem
         assert any(not torch.equal(run.model[name], start[name]) for name in start) == moves
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_a_gradient_counts_as_well_if_it_is_assigned(problem: str, monkeypatch: pytest.MonkeyPatch) -> None:
     kind = PROBLEMS[problem][0]
@@ -146,7 +142,6 @@ def trained_nowhere(problem: Problem) -> bool:
     return all(torch.equal(run.model[name], each) for name, each in problem.state_dict(problem.initial()).items())
 
 
-@pytest.mark.repeats
 def test_weighted_classes_weigh_the_same_under_every_rule() -> None:
     """One step of FedAvg on all of one client's examples, by autograd of the weighted loss."""
     weights = torch.tensor([1.0, 5.0, 0.2])
@@ -170,8 +165,6 @@ def test_weighted_classes_weigh_the_same_under_every_rule() -> None:
         torch.testing.assert_close(each, expected, rtol=0, atol=1e-6)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("problem", ["chain", "layers", "autograd", "logistic regression", "least squares"])
 def test_examples_of_ones_own_are_what_is_trained_on(problem: str) -> None:
     """With features of zero the first layer's weights cannot move."""
@@ -233,8 +226,6 @@ ONLY_IN_ITS_PLACE = {
 """Where a hook of a problem is asked for."""
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(Problem) if name not in ON_A_GPU | FOR_FEW])
 def test_every_hook_of_a_problem_is_called_on_every_path(name: str, kernel: str) -> None:
@@ -279,8 +270,6 @@ NO_HOOKS = {
 """Public methods of a local rule that are for strategies and trainers to call."""
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", [name for name in hooks(fedsim.LocalSGD) if name not in NO_HOOKS])
 def test_every_hook_of_a_local_rule_is_called_on_every_path(name: str, kernel: str) -> None:
@@ -319,8 +308,6 @@ NOT_IN_EVERY_RUN |= {"on_samples"}  # only in deployments
 NOT_IN_EVERY_RUN |= {"settings_listed_by_client"}  # only if the data number their clients
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("assigned", [False, True])
 @pytest.mark.parametrize("name", [name for name in hooks(Strategy) if name not in NOT_IN_EVERY_RUN])
 def test_every_hook_of_a_strategy_is_called(name: str, assigned: bool) -> None:
@@ -337,7 +324,6 @@ def test_every_hook_of_a_strategy_is_called(name: str, assigned: bool) -> None:
     assert calls
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
@@ -411,8 +397,6 @@ def marked() -> Iterator[None]:
     assert (half, after) == tuple(again)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", DRAWING)
 def test_what_users_draw_is_a_function_of_the_seed(name: str, marked: None) -> None:
     def model(seed: int, group: Any = "auto") -> Tensor:
@@ -444,8 +428,6 @@ class Normalised(fedsim.LocalSGD):
         return gradient / gradient.norm()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("group", [1, 3])
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("problem", ["chain", "autograd"])
@@ -648,7 +630,6 @@ def masked() -> nn.Module:
     return module
 
 
-@pytest.mark.repeats
 def test_hooks_on_parameters_go_wherever_the_module_goes() -> None:
     for model in (masked, masked()):
         problem = Classification(data(), model, Iid())

@@ -88,7 +88,6 @@ def starting(kind, start):
     return type("Own", (kind,), {"begin": STARTS[start]})
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", [Once, Together, InSequence, Later, Patient, Parallel])
 def test_all_ways_to_start_a_step_give_the_same_run(kind, caplog):
     runs = [run(starting(kind, start)) for start in STARTS]
@@ -97,7 +96,6 @@ def test_all_ways_to_start_a_step_give_the_same_run(kind, caplog):
     assert "called again" not in caplog.text
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("start", STARTS)
 @pytest.mark.parametrize("more", [{}, {"network": None}], ids=["slow", "same instant"])
 def test_two_steps_cannot_both_end_the_round(start, more):
@@ -121,7 +119,6 @@ def test_a_repeated_timer_gets_a_warning(caplog):
     assert "set self.mixing = True" in caplog.text
 
 
-@pytest.mark.repeats
 def test_a_subclass_may_release_the_round_to_have_mix_called_again(caplog):
     class Releases(fedsim.Peers):
         first = None
@@ -171,7 +168,6 @@ def numbers(*shape):
     return torch.from_numpy(np.random.default_rng(shape).normal(size=(4, *shape)))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("width", [1, 6, 10])
 def test_bytes_and_time_count_all_columns(width):
     mixed, ended = step(numbers(width))
@@ -213,7 +209,6 @@ ALONE = torch.eye(4)
 ONE_WAY = (ALONE + ALONE.roll(1, 0)) / 2
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("matrices", "is_complete"),
     [
@@ -238,7 +233,6 @@ def test_compressed_gossip_needs_all_earlier_messages_of_an_edge(matrices, is_co
             resumed()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("matrices", [(W, W), (PAIRS, W)])
 def test_reports_can_tell_such_runs_of_earlier_releases(matrices, tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.simulation.links.check_edges", lambda *args: None)

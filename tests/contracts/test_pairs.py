@@ -38,11 +38,11 @@ State = Mapping[str, Tensor]
 
 # ---- the cases -----------------------------------------------------------------------------------------
 
-QUICK_STRATEGIES = [
+FIRST_STRATEGIES = [
     *("AfaCs", "DFedAvg", "FedADMM", "FedAMD", "FedAsync", "FedAvgMomentumVR", "FedExP", "LoRA", "Scaffold"),
     *["FedAvg", "FedBuff", "FedHyper"] * 3,  # only these take an aggregator
 ]
-STRATEGY_OF_CASE = [*QUICK_STRATEGIES, *FEATURES["strategy"], *QUICK_STRATEGIES]
+STRATEGY_OF_CASE = [*FIRST_STRATEGIES, *FEATURES["strategy"], *FIRST_STRATEGIES]
 
 FEATURES_PER_CASE = 4
 """Besides the strategy. With more, most cases would have a feature that exempts them from some check."""
@@ -253,28 +253,22 @@ def check(number: int, folder: Path) -> None:
         assert hashes(resumed) == hashes(outcome.run)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.xdist_group("pairs")  # each process would draw all cases
 @pytest.mark.parametrize(
     "number",
-    [
-        pytest.param(number, id=f"{number}-{name}", marks=() if number < len(QUICK_STRATEGIES) else pytest.mark.slow)
-        for number, name in enumerate(STRATEGY_OF_CASE)
-    ],
+    [pytest.param(number, id=f"{number}-{name}") for number, name in enumerate(STRATEGY_OF_CASE)],
 )
 def test_invariants_hold_where_features_meet(number: int, tmp_path: Path) -> None:
     print(drawn(number))  # shown if the test fails
     check(number, tmp_path)
 
 
-@pytest.mark.repeats
 @pytest.mark.xdist_group("pairs")
 @pytest.mark.parametrize(
     ("count", "least_pairs", "least_neutral"),
     [
-        (len(QUICK_STRATEGIES), 160, 15),
-        pytest.param(len(STRATEGY_OF_CASE), 650, 20, marks=[pytest.mark.slow, pytest.mark.long]),
+        (len(FIRST_STRATEGIES), 160, 15),
+        (len(STRATEGY_OF_CASE), 650, 20),
     ],
 )
 def test_the_cases_that_run_have_every_value_and_many_pairs(count: int, least_pairs: int, least_neutral: int) -> None:
@@ -285,7 +279,6 @@ def test_the_cases_that_run_have_every_value_and_many_pairs(count: int, least_pa
     assert len({value for number in range(count) for value in neutral_values(number).items()}) >= least_neutral
 
 
-@pytest.mark.repeats
 def test_neutral_rules_and_noise_at_the_server_keep_the_discounts_of_stale_updates(tmp_path: Path) -> None:
     """Few of the drawn cases can take these values, because they need a strategy that is left with the mean."""
     outcome = Outcome({"strategy": "FedBuff", "buffers": "local", "server": "momentum"}, tmp_path)
@@ -297,8 +290,6 @@ def test_neutral_rules_and_noise_at_the_server_keep_the_discounts_of_stale_updat
 # ---- single faults -------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["FedAvgMomentum", "FedAvgMomentumVR", "ScaffoldMomentum", "ScaffoldMomentumVR"])
 def test_the_servers_momentum_does_not_slow_private_parameters(strategy: str, tmp_path: Path) -> None:
     """If all parameters are private, each client trains alone, whatever the strategy."""
@@ -311,8 +302,6 @@ def test_the_servers_momentum_does_not_slow_private_parameters(strategy: str, tm
         assert_same_model(load_file(tmp_path / strategy / "own_models" / path.name), load_file(path))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["SVRS", "SpiderBoost", "DADAO"])
 def test_full_gradients_update_running_statistics(strategy: str, tmp_path: Path) -> None:
     Outcome({"strategy": strategy, "buffers": "local"}, tmp_path).check_layers_move()
@@ -320,14 +309,12 @@ def test_full_gradients_update_running_statistics(strategy: str, tmp_path: Path)
         run({"strategy": strategy, "buffers": "average"})
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("feature", [{"compression": "topk"}, {"attack": "sign_flip"}, {"privacy": "client clip"}])
 def test_the_first_update_of_fedadmm_is_treated_as_a_change(feature: Case) -> None:
     """It contains the whole model. Without training there is no change to compress, to reverse or to clip."""
     assert_same_model(run({"strategy": "FedADMM", **feature}, lr=0.0).model, network({}).state_dict())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("attack", ["free_rider", "noise"])
 def test_running_statistics_do_not_lengthen_the_updates_of_attackers(attack: str) -> None:
     case = {"attack": attack, "aggregator": "norm_bound"}
@@ -340,7 +327,6 @@ def test_adaptive_optimizers_train_float16_models(optimizer: str, tmp_path: Path
     Outcome({"optimizer": optimizer, "dtype": "float16"}, tmp_path).check_layers_move()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "feature",
     [{"strategy": "HideNseek"}, {"strategy": "GradientCoding", "layers": "convolution"}, {"loss": "weighted"}],

@@ -167,7 +167,6 @@ class Penalised(fedsim.LocalSGD):
         return client.current.loss + DECAY / 2 * sum(each.square().sum() for each in module.parameters())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedAvgMomentum, ScaffoldMomentum, FedAvgMomentumVR, ScaffoldMomentumVR])
 def test_weight_decay_is_a_penalty_in_the_loss_also_with_unequal_steps(method: Any) -> None:
     steps, stop = [1, 5, 2, 3], fedsim.Stop(rounds=4)

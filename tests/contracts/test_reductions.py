@@ -105,7 +105,6 @@ def test_fedprox_with_mu_zero_is_fedavg() -> None:
     assert not torch.equal(flat(runs[0]), flat(runs[2]))
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(
     ("clients", "staleness"),
     [(1, "constant"), (2, "constant"), (5, "constant"), (12, "constant"), (5, "polynomial"), (12, "hinge")],
@@ -126,7 +125,6 @@ def test_fedbuff_without_staleness_is_fedavg(clients: int, staleness: str) -> No
     assert_moved(averaged, problem)
 
 
-@pytest.mark.repeats
 def test_fedbuff_by_default_buffers_and_keeps_busy_one_cohort() -> None:
     local = LocalSGD(lr=0.1, steps=2)
     runs = [
@@ -156,7 +154,6 @@ def test_fedat_has_five_tiers_or_one_for_each_client() -> None:
         simulate(FedAT(tiers=5), Quadratic(), clients=3, cohort=1)
 
 
-@pytest.mark.repeats
 def test_server_rates_scale_the_step_and_nothing_else() -> None:
     local = LocalSGD(lr=0.1, steps=3)
     whole, half = (
@@ -202,7 +199,6 @@ def test_fedavg_with_one_client_and_all_data_is_gradient_descent_by_torch() -> N
     torch.testing.assert_close(flat(run), x.detach(), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("clients", [1, 6])
 def test_fedasync_that_takes_whole_models_one_by_one_is_sequential_sgd(clients: int) -> None:
     # Here the server takes over the client's model itself, so that this is plain SGD without any difference formed.
@@ -255,7 +251,6 @@ def ended_at(problem: Quadratic, x: NDArray[np.float64], client: int, prox: floa
     return y
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("law", LAWS)
 def test_fedasync_mixes_by_staleness_as_its_paper_says(law: str) -> None:
     strategy = FedAsync(LocalSGD(lr=0.3, steps=3), alpha=0.6, rho=0.1, staleness=law, staleness_a=10, staleness_b=1)
@@ -270,7 +265,6 @@ def test_fedasync_mixes_by_staleness_as_its_paper_says(law: str) -> None:
     np.testing.assert_allclose(final, models[-1], rtol=1e-10)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("law", LAWS)
 def test_fedbuff_weighs_by_staleness_as_its_paper_says(law: str) -> None:
     settings: dict[str, Any] = {"buffer_size": 2, "server_lr": 0.8}
@@ -306,7 +300,6 @@ def test_fedat_weighs_its_tiers_as_its_paper_says() -> None:
     np.testing.assert_allclose(flat(run).numpy(), models[-1], rtol=1e-12)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_fedavg_weighs_its_cohort_as_its_paper_says(weighting: str) -> None:
     problem = small()
@@ -359,7 +352,6 @@ def test_fedavg_stops_at_its_biased_fixed_point_which_nears_the_optimum_with_the
     assert 80 < distance[0.2] / distance[0.02] < 120
 
 
-@pytest.mark.repeats
 def test_one_local_step_has_no_bias() -> None:
     problem = Quadratic(5)
     local = LocalSGD(lr=0.5, steps=1)
@@ -377,8 +369,6 @@ def image_run(name: str, **more: Any) -> Run:
     return simulate(strategies(LOCAL)[name], clients=20, cohort=5, seed=3, **settings)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_collected_training_equals_one_by_one(name: str) -> None:
     runs = {group: image_run(name, pool=InlinePool(group)) for group in (1, 3, 12, "auto")}
@@ -393,7 +383,6 @@ def test_collected_training_equals_one_by_one(name: str) -> None:
     assert outcomes["applied"] > 5
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_two_runs_are_equal_and_two_seeds_are_not(name: str) -> None:
     def run(seed: int) -> Run:
@@ -408,7 +397,6 @@ def test_two_runs_are_equal_and_two_seeds_are_not(name: str) -> None:
     assert hashes(first)[1] != hashes(other)[1]
 
 
-@pytest.mark.slow
 def test_the_hash_seed_of_python_does_not_show() -> None:
     code = "import test_reductions as t; print(*[h for name in t.NAMES for h in t.hashes(t.image_run(name))])"
     path = os.pathsep.join(filter(None, (str(TESTS), str(TESTS / "contracts"), os.environ.get("PYTHONPATH"))))
@@ -421,8 +409,6 @@ def test_the_hash_seed_of_python_does_not_show() -> None:
     assert there == here
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_writing_records_does_not_show(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(**more: Any) -> Run:
@@ -441,8 +427,6 @@ def dropping() -> nn.Module:
     return nn.Sequential(nn.Linear(5, 8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, 3))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_evaluation_does_not_show_even_with_a_model_that_draws(name: str) -> None:
     def run(every: int) -> Run:
@@ -460,7 +444,6 @@ def test_evaluation_does_not_show_even_with_a_model_that_draws(name: str) -> Non
     pd.testing.assert_frame_equal(common.drop(columns="train_loss"), sometimes.metrics.drop(columns="train_loss"))
 
 
-@pytest.mark.repeats
 def test_an_observer_does_not_show_and_global_generators_neither_matter_nor_move() -> None:
     def run(seed: int, **more: Any) -> Run:
         torch.manual_seed(seed)
@@ -481,7 +464,6 @@ def test_an_observer_does_not_show_and_global_generators_neither_matter_nor_move
 # ---- every strategy meets the same devices -------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_the_strategy_changes_no_client() -> None:
     def clients(name: str) -> pd.DataFrame:
         run = simulate(strategies(LOCAL)[name], small(), field(), stop=Stop(rounds=3), clients=8, cohort=3)
@@ -509,7 +491,6 @@ def presence(strategy: Strategy) -> list[tuple[int, bytes]]:
     return changes[1:]  # the first is the state at the first instant, whenever that was
 
 
-@pytest.mark.repeats
 def test_the_strategy_changes_nobodys_presence() -> None:
     seen = {name: presence(strategy) for name, strategy in strategies(LocalSGD(steps=1)).items()}
     assert len(seen["fedavg"]) > 50
@@ -531,7 +512,6 @@ def fates(strategy: Strategy) -> dict[tuple[int, int], int | str]:
     }
 
 
-@pytest.mark.repeats
 def test_the_strategy_changes_no_task_of_a_client() -> None:
     met = {name: fates(strategy) for name, strategy in strategies(LocalSGD(steps=1)).items()}
     expected = met.pop("fedavg")

@@ -28,7 +28,6 @@ COMMANDS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: " ".join(command[:2]))
 def test_a_rule_keeps_to_the_models_device(command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rounds = 5 if command[0] == "onebit_adam" else 2  # beyond the warm-up

@@ -103,7 +103,6 @@ def simulate(settings: dict[str, Any], pool: InlinePool, **more: Any) -> fedsim.
     return fedsim.simulate(strategy, problem, pool=pool, stop=fedsim.Stop(rounds=1), clients=2, cohort=2, **more)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_trains_and_evaluates_on_the_device(kind: str) -> None:
     settings = KINDS[kind]()
@@ -118,7 +117,6 @@ def test_a_run_trains_and_evaluates_on_the_device(kind: str) -> None:
     np.testing.assert_allclose(found.metrics.to_numpy(float), expected.metrics.to_numpy(float), atol=1e-5)
 
 
-@pytest.mark.slow
 def test_a_module_and_a_loss_may_be_on_the_device_already(monkeypatch: pytest.MonkeyPatch) -> None:
     module, loss = Tied(), nn.CrossEntropyLoss(WEIGHTS)
     expected = simulate({"model": module, "loss": loss}, InlinePool())
@@ -134,7 +132,6 @@ def test_a_module_and_a_loss_may_be_on_the_device_already(monkeypatch: pytest.Mo
     np.testing.assert_allclose(predicted, expected.predict(X[24:], device="cpu"), atol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_wrong", [False, True])
 def test_the_doctor_compares_a_device_with_the_cpu(
     is_wrong: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -213,7 +210,6 @@ def test_an_evaluation_gets_an_aligned_copy_of_the_bias_of_attention(dtype: torc
         assert there.in_proj_bias.data_ptr() == vector[2:].data_ptr()
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("gpus", "expected"), [(2, "cuda:1"), (1, "cuda"), (0, "cpu")])
 def test_a_run_from_python_predicts_on_its_gpu_if_the_machine_has_it(gpus: int, expected: str, monkeypatch) -> None:
     run = simulate({"model": nn.Linear(4, 3)}, InlinePool())

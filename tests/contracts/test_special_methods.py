@@ -31,9 +31,7 @@ SETTINGS = {
 ROUNDS = {"hidenseek": 15, "hyperfl": 6, "m_sgc": 20, "sr_sgc": 20, "gc": 20}
 
 
-@pytest.mark.parametrize(
-    "name", [name if name == "hyperfl" else pytest.param(name, marks=pytest.mark.slow) for name in SETTINGS]
-)
+@pytest.mark.parametrize("name", SETTINGS)
 def test_it_learns_pictures(name: str, tmp_path: Path) -> None:
     model = [] if name == "hyperfl" else ["model=logistic"]
     rounds = ROUNDS.get(name, 50)
@@ -47,7 +45,6 @@ def test_it_learns_pictures(name: str, tmp_path: Path) -> None:
         assert hashes(resumed) == hashes(whole)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", [Masha1, Masha2, AccSVRS])
 def test_methods_of_many_steps_resume_to_the_same_bits(method: type[fedsim.Strategy], tmp_path: Path) -> None:
     def solve(**more: Any) -> fedsim.Run:
@@ -57,8 +54,6 @@ def test_methods_of_many_steps_resume_to_the_same_bits(method: type[fedsim.Strat
     assert hashes(interrupted(solve, tmp_path, lambda sim: sim.round == 20)) == hashes(solve())
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["masha1", "masha2", "onebit_adam", "one_byte"])
 def test_clients_that_follow_the_model_must_be_there(name: str, tmp_path: Path) -> None:
     for devices, line in (
@@ -70,7 +65,6 @@ def test_clients_that_follow_the_model_must_be_there(name: str, tmp_path: Path) 
         assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
 def test_hyperfl_is_stable_with_its_defaults(tmp_path: Path) -> None:
     done = run("hyperfl", "clients=10", "cohort=10", "rounds=1", "local.steps=20", out=tmp_path / "run")
     assert (done.events.outcome == "rejected").sum() == 0

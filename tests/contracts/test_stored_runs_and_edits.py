@@ -146,14 +146,8 @@ def stored(tmp_path_factory):
     as_new_process()
 
 
-def cases():
-    """Each edit and each command has a case in ``make test``."""
-    for row, edit in enumerate(EDITS):
-        for column, command in enumerate(COMMANDS):
-            yield pytest.param(edit, command, marks=[] if (row + column) % 8 == 6 else [pytest.mark.slow])
-
-
-@pytest.mark.parametrize(("edit", "command"), list(cases()))
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("edit", EDITS)
 def test_what_a_command_does_after_an_edit(edit, command, stored, tmp_path, monkeypatch, capsys, caplog):
     enter(shutil.copytree(stored, tmp_path / "copy"), monkeypatch)
     change, name, policy = EDITS[edit]

@@ -17,7 +17,6 @@ from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedfix import FedFix
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_the_mean_weight_of_a_client_is_its_share_in_the_objective(weighting: str) -> None:
     rule = OneHot(steps=1)
@@ -32,7 +31,6 @@ def test_the_mean_weight_of_a_client_is_its_share_in_the_objective(weighting: st
         np.testing.assert_allclose(mean_weights(buffered), share, rtol=0.01)
 
 
-@pytest.mark.slow
 def test_clients_without_examples_are_not_asked_and_take_nothing_from_the_others() -> None:
     class Empty(Untrained):
         def prepare(self, clients: int, randomness: Randomness) -> None:
@@ -55,7 +53,6 @@ def test_clients_without_examples_are_not_asked_and_take_nothing_from_the_others
         )
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("method", [AsyncFedAvg, FedFix])
 def test_the_servers_rate_scales_every_step(method: Any) -> None:
     whole, half = (run(method(OneHot(steps=1), server_lr=rate), time_limit=9.0) for rate in (1.0, 0.5))

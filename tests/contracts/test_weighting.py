@@ -43,7 +43,6 @@ METHODS: dict[str, Callable[..., fedsim.Strategy]] = {
 }
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", METHODS)
 def test_with_weights_by_samples_a_method_ends_at_the_optimum_of_that_objective(name: str) -> None:
     """Three clients with 4 to 60 examples and unlike optima, one whole gradient each per round."""
@@ -73,8 +72,6 @@ ONLY_UNIFORM = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", NAMES)
 def test_every_method_takes_weights_by_samples_or_says_why_not(name: str) -> None:
     """So that one override serves a whole sweep over methods."""

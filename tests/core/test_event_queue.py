@@ -219,7 +219,6 @@ def play(queue: Any, programme: dict[str, Any]) -> list[Any]:
     return log
 
 
-@pytest.mark.slow
 @given(programmes)
 @settings(max_examples=200, deadline=None)
 def test_any_programme_runs_as_on_a_sorted_list(programme: dict[str, Any]) -> None:

@@ -78,8 +78,6 @@ def block(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> in
     return int(request.param)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @given(rows=rows_of, data=st.data())
 @settings(max_examples=60, deadline=None)
 @pytest.mark.parametrize("size", [1, 3, 4096])

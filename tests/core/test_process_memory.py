@@ -58,7 +58,6 @@ def faults(how: str, **variables: str) -> tuple[bool, int]:
     return held == "1", int(count)
 
 
-@pytest.mark.slow
 def test_freed_stacks_are_used_again_without_asking_the_system() -> None:
     held, count = faults("held")
     if not held:
@@ -67,7 +66,6 @@ def test_freed_stacks_are_used_again_without_asking_the_system() -> None:
     assert faults("not")[1] > 5_000
 
 
-@pytest.mark.slow
 def test_what_the_user_has_set_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in HEAP_VARIABLES:
         assert faults("only ask", **{name: "" if name == "GLIBC_TUNABLES" else "131072"})[0] is False
@@ -93,7 +91,6 @@ print(round((psutil.Process().memory_info().rss - before) / size))
 """Prints the resident vectors of a process that keeps 41, with 40 gaps between them."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("size", "resident"), [(5_000_000, 41), (4_000_000, 81)])
 def test_the_gaps_between_vectors_are_returned_for_large_models_only(size: int, resident: int) -> None:
     own = {name: value for name, value in os.environ.items() if name not in HEAP_VARIABLES}

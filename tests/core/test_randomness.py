@@ -68,7 +68,6 @@ def test_drawing_leaves_global_generators_alone() -> None:
     assert torch.equal(torch.get_rng_state(), torch_before)
 
 
-@pytest.mark.slow
 @given(st.integers(0, 2**64), st.text(max_size=8), st.lists(ids, min_size=1, max_size=4), ids)
 @settings(max_examples=30, deadline=None)
 def test_array_ids_draw_what_each_scalar_id_draws(seed: int, purpose: str, many: list[int], other: int) -> None:
@@ -104,7 +103,6 @@ def test_every_part_of_a_key_counts() -> None:
     assert len(set(keys)) == len(keys) == 4 * 4 * 8
 
 
-@pytest.mark.slow
 def test_a_million_tasks_have_a_million_keys() -> None:
     keys = Randomness(0)("task", np.arange(1000)[:, None], np.arange(1000)).key
     assert len(np.unique(keys)) == keys.size == 1_000_000

@@ -16,7 +16,6 @@ def run(**more):
     return fedsim.simulate(FedAvg(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), **more)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("number", WARNING_SIGNALS)
 def test_a_warning_signal_saves_the_run(number, tmp_path):
     with pytest.raises(KeyboardInterrupt, match="and saved"):

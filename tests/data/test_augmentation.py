@@ -82,7 +82,6 @@ def test_a_given_mean_and_deviation() -> None:
     assert [each.item() for each in Embedded(mean=0, std=1).load().train_x.aminmax()] == pytest.approx([0, 1], abs=1e-6)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("options", [{}, {"size": 4}, {"mean": 0.5, "std": [0.1, 0.2, 0.3]}])
 def test_a_lazy_folder_has_the_values_of_one_in_memory(folder: Path, options: dict[str, Any]) -> None:
     resident, lazy = (ImageFolder(str(folder), lazy=each, **options).load() for each in (False, True))

@@ -79,7 +79,6 @@ OF_TWO_DATES = {
 }
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kind", OF_TWO_DATES)
 def test_two_dates_whose_difference_is_the_label_are_found(kind: str) -> None:
     targets, changed = OF_TWO_DATES[kind]
@@ -97,7 +96,6 @@ def test_a_difference_that_only_predicts_the_label_is_no_finding() -> None:
     assert lines(frame.assign(label=age + frame["b"] > 120)) == ()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer", "digits", "diabetes"])
 def test_public_tables_have_no_findings(name: str) -> None:
     frame = getattr(datasets, f"load_{name}")(as_frame=True).frame
@@ -154,7 +152,6 @@ def test_the_remedy_removes_codes_and_no_measurement(kind: str) -> None:
         assert [each for each in found.lines if "far off" in each or "empty these cells" in each]
 
 
-@pytest.mark.slow
 def test_the_printed_remedy_keeps_columns_with_codes_or_gaps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -168,7 +165,6 @@ def test_the_printed_remedy_keeps_columns_with_codes_or_gaps(
     assert "no findings" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_one_setting_mends_all_findings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -190,7 +186,6 @@ def test_one_setting_mends_all_findings(
     assert "1 of 3 sites take no part" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["no column", "empty", "?"])
 def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -210,7 +205,6 @@ def test_a_column_that_one_site_lacks_is_filled_there_and_kept(
     assert "exclude" not in printed
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name", ["subject#", "Subject #", "USUBJID", "PTID", "pat_no", "id_patient", "Patient (ID)", "record_id", "id"]
 )
@@ -219,13 +213,11 @@ def test_the_usual_names_of_a_person_are_known(name: str) -> None:
     assert f"have a {name} that training rows have" in line
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["patients", "patient age", "PT", "cases", "child", "study"])
 def test_measurements_name_no_person(name: str) -> None:
     assert lines(clean().assign(**{name: lambda t: t.index * 7 % 150})) == ()
 
 
-@pytest.mark.slow
 def test_class_weights_mend_a_rare_class(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -238,7 +230,6 @@ def test_class_weights_mend_a_rare_class(
     assert "no findings" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_sweep_warns_once(tmp_path: Path) -> None:
     clean().to_csv(tmp_path / "west_test.csv", index=False)
     settings = ["data=table", "data.path=*.csv", "data.scaling=features", "model=logistic", "clients=2", "cohort=2"]

@@ -117,7 +117,6 @@ def test_another_layout_is_rejected_with_the_right_one():
         NpzFile("digits/train").load()
 
 
-@pytest.mark.slow
 def test_a_run_follows_the_content_of_the_folder(capsys):
     words = "data=npz data.path=digits partition=natural clients=11 model=logistic problem.validation=0 rounds=1"
     assert main(["run", *words.split(), "checkpoint.keep_final=true", "out=run"]) == 0

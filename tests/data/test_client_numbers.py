@@ -35,7 +35,6 @@ def _new_warnings():
     warn_once.cache_clear()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "names",
     [
@@ -54,7 +53,6 @@ def test_entry_i_of_a_list_reaches_the_client_with_the_ith_number(names, caplog)
     assert "local.steps" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("names", "clients", "cause"), [(range(12), 5, "5 of the 12 clients"), ("abcdefghijkl", 12, "random numbers")]
 )
@@ -79,7 +77,6 @@ def test_a_table_of_devices_reaches_numbered_clients_by_position(tmp_path):
     assert clients.sort_values("samples")["seconds_per_step"].tolist() == STEPS
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("was_in_order", [True, False])
 def test_a_stopped_run_keeps_its_order(was_in_order, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
@@ -92,7 +89,6 @@ def test_a_stopped_run_keeps_its_order(was_in_order, tmp_path, monkeypatch):
     assert correction.touches(resumed) != was_in_order
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("names", "warns"), [(range(12), False), (range(1, 13), True), ("abcdefghijkl", False)])
 def test_files_with_other_numbers_than_in_the_data_are_announced(names, warns, tmp_path, caplog):
     strategy, checkpoint = FedAvg(fedsim.LocalSGD(keep_model=True)), fedsim.CheckpointSchedule(own_models=True)

@@ -57,7 +57,6 @@ def test_other_json_is_no_encoding(content: Any) -> None:
         Encoding.from_json(content, "file")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("ids", [["1_11", "11_1", "2"], ["007", "07", "7"], ["001", "002", "01067"], ["+1", "-1", "0"]])
 def test_ids_and_classes_stay_as_written(ids: list[str]) -> None:
     names = np.repeat(ids, 10)

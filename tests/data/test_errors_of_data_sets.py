@@ -32,7 +32,6 @@ READERS = {
 }
 
 
-@pytest.mark.repeats_except(7)
 @pytest.mark.parametrize("missing", [0, 37])
 @pytest.mark.parametrize("reader", READERS)
 def test_the_first_read_shows_the_line(reader, missing):

@@ -35,7 +35,6 @@ def written(form: str, days: list[date] = DAYS) -> list[Any]:
     return [each.strftime(form) for each in days] if form else days
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("forms", [("%d.%m.%Y", ""), ("%m/%d/%Y", "%d/%m/%Y"), ("%m/%d/%y", "%d.%m.%y", "%Y-%m-%d")])
 def test_each_file_has_its_own_format_of_dates(tmp_path: Path, forms: tuple[str, ...]) -> None:
     data = load(tmp_path, [written(each) for each in forms])
@@ -44,7 +43,6 @@ def test_each_file_has_its_own_format_of_dates(tmp_path: Path, forms: tuple[str,
         encode_table(data.encoding, pd.DataFrame({"x": ["01/02/2024"]}))
 
 
-@pytest.mark.repeats
 def test_an_unclear_order_among_several_formats_needs_the_setting(tmp_path: Path) -> None:
     columns = [written("%d.%m.%Y"), written("%m/%d/%Y"), written("%d/%m/%Y", DAYS[:3])]
     with pytest.raises(ConfigError, match=r"'01/02/2024' in row 2 of site2\.csv.*data\.day_first"):

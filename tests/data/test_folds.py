@@ -22,7 +22,6 @@ def parts(frame: pd.DataFrame, **settings) -> list[pd.DataFrame]:
     return [frame.iloc[each.flatten().long().numpy()] for each in (data.train_x, data.test_x)]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("unit", ["x", "patient"])
 def test_each_unit_is_tested_once_and_folds_are_stratified(unit: str) -> None:
     frame = visits()

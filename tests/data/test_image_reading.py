@@ -63,7 +63,6 @@ def drawing(ink: int, at: int) -> Image.Image:
     return Image.fromarray(np.dstack([np.full_like(PIXELS[at], ink), PIXELS[at]]))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("lazy", [False, True])
 @pytest.mark.parametrize(
     ("make", "options"),
@@ -101,7 +100,6 @@ def test_only_large_photos_are_decoded_at_reduced_size(tmp_path: Path) -> None:
         assert error == 0 if name == "small" else 0 < error <= 3
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("folders", "counts", "note"),
     [

@@ -148,7 +148,6 @@ def test_rgb_is_fashion_mnist_on_a_black_ground_in_three_equal_channels(tmp_path
     np.testing.assert_allclose(data.test_x, standardised(train, test), atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs Linux's /proc")
 def test_standardising_takes_no_more_memory_than_the_images_themselves():
     code = """

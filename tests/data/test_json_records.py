@@ -38,8 +38,6 @@ def load(path: Path, **settings: Any) -> Dataset:
     return TableFile(str(path), **settings).load()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", FORMS)
 def test_records_are_read_like_the_csv_file(tmp_path: Path, name: str) -> None:
     pd.DataFrame(ROWS).to_csv(tmp_path / "clean.csv", index=False)
@@ -82,7 +80,6 @@ def test_json_counts_in_a_folder_without_other_tables(tmp_path: Path) -> None:
     assert load(tmp_path, client="file").client_names == ("west",)
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("north", "south", "categories"),
     [

@@ -11,7 +11,6 @@ import pytest
 from fedsim.data.files import Leaf
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 0.1])
 def test_numbers_keep_their_values_and_take_little_memory(tmp_path, step):
     x = step * np.arange(200_000).reshape(50, 10, 400)

@@ -74,13 +74,11 @@ def run(data: Any, clients: int = 3) -> tuple[str, str]:
     return manifest["data_sha256"], manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_the_same_rows_in_every_format_give_the_same_data_and_model(tmp_path: Path) -> None:
     hashes = {name: run(source) for name, source in sources(tmp_path).items()}
     assert len(set(hashes.values())) == 1, hashes
 
 
-@pytest.mark.repeats
 def test_whole_numbers_stay_whole_in_every_format(tmp_path: Path) -> None:
     ids = pd.DataFrame({"item": 2**40 + np.arange(90), "user": np.arange(90) % 7}).assign(kind=LABELS, site=SITES)
     made = sources(tmp_path, ids)
@@ -94,7 +92,6 @@ def test_whole_numbers_stay_whole_in_every_format(tmp_path: Path) -> None:
     assert Dataset.from_frame(small.astype({"item": "uint8"}), "kind").train_x.dtype is torch.int64  # not pixels
 
 
-@pytest.mark.repeats
 def test_the_command_line_takes_a_table_and_records_its_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     FRAME.to_csv("rows.csv", index=False)
@@ -192,7 +189,6 @@ def test_a_column_that_is_no_feature_gives_one_line(what: str) -> None:
     assert words in line
 
 
-@pytest.mark.repeats
 def test_features_of_other_sizes_are_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, "fedsim")
     frame = FRAME.assign(a=1000 * FRAME["a"])
@@ -291,7 +287,6 @@ def save_images(folder: Path, pixels: np.ndarray, mode: str = "RGB") -> None:
     (folder / "a/cat/Thumbs.db").write_text("no image")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("pixels", "mode"), [(PIXELS, "RGB"), (PIXELS, "RGBA"), (PIXELS[..., 0], "L")])
 def test_images_are_what_their_arrays_are(tmp_path: Path, pixels: np.ndarray, mode: str) -> None:
     save_images(tmp_path, pixels, mode)

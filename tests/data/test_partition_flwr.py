@@ -136,7 +136,6 @@ def test_flwr_without_the_package(missing: str, monkeypatch: pytest.MonkeyPatch)
         FlwrDatasets().split(balanced(20), 3, Randomness(0))
 
 
-@pytest.mark.slow
 @needs("flwr_datasets")
 def test_flwr_agrees_with_ours(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")

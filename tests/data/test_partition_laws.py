@@ -95,7 +95,6 @@ def test_natural_clients_are_the_ids() -> None:
     assert tuple(parts[0]) in {(0, 2, 7), (1, 4, 5)}
 
 
-@pytest.mark.repeats
 def test_natural_clients_are_the_same_in_any_population_and_any_of_them() -> None:
     table = LabelTable(np.zeros(60, dtype=np.int64), 1, np.arange(60) % 12)
     taken = np.zeros(12)
@@ -111,8 +110,6 @@ def test_natural_clients_are_the_same_in_any_population_and_any_of_them() -> Non
 BOUNDS = {1: (10, 10), 2: (7, 8), 3: (6, 8), 4: (5, 7), 5: (5, 6), 6: (4, 6), 7: (4, 5), 8: (3, 5), 100: (3, 5)}
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("clients", BOUNDS)
 def test_appfl_clients_keep_to_the_table_and_hold_all_classes(clients: int) -> None:
     seen = set()
@@ -130,7 +127,6 @@ def test_appfl_clients_have_any_number_of_classes_within_the_bounds_and_any_clas
     assert abs(held.mean(axis=0) - 0.4).max() < 4.5 * np.sqrt(0.4 * 0.6 / 3000)
 
 
-@pytest.mark.repeats
 def test_appfl_draws_until_every_class_is_held() -> None:
     # One class each, as many clients as classes: only permutations are left, all of them as likely.
     found = Counter(
@@ -140,7 +136,6 @@ def test_appfl_draws_until_every_class_is_held() -> None:
     assert law_holds(chisquare(list(found.values())).pvalue)
 
 
-@pytest.mark.repeats
 def test_appfl_cuts_by_normal_weights() -> None:
     sizes = AppflClass().split(balanced(400_000, 1), 2000, Randomness(0)).sizes
     weights = sizes * 10 / 200  # N(10, 3) but for one in two thousand
@@ -156,7 +151,6 @@ def test_appfl_given_bounds_move_the_other() -> None:
     assert AppflClass().bounds(1, 2) == (2, 2)
 
 
-@pytest.mark.repeats
 def test_dual_dirichlet_sizes_of_one_class_are_a_beta_law() -> None:
     # One class, two clients: the share of the first is Beta(alpha1 / 2, alpha1 / 2), exactly.
     table = balanced(10_000, 1)
@@ -164,7 +158,6 @@ def test_dual_dirichlet_sizes_of_one_class_are_a_beta_law() -> None:
     assert kstest(shares, beta(2.5, 2.5).cdf).pvalue > 1e-3
 
 
-@pytest.mark.repeats
 def test_dual_dirichlet_with_even_mixes_has_dirichlet_sizes() -> None:
     clients, found = 20, []
     for seed in range(150):
@@ -187,7 +180,6 @@ def test_dual_dirichlet_mixes_follow_the_class_frequencies() -> None:
     assert counts.sum(axis=0).tolist() == sizes.tolist()
 
 
-@pytest.mark.repeats
 def test_dual_dirichlet_treats_clients_alike() -> None:
     sizes = np.array([DualDirichlet().split(balanced(600), 6, Randomness(seed)).sizes for seed in range(600)])
     error = sizes.std(axis=0) / np.sqrt(600)

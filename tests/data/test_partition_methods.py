@@ -88,7 +88,6 @@ def check_left_over(partition: Partition, table: LabelTable, parts: list[Array])
         assert len(left) == 0
 
 
-@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(cases(), st.integers(0, 2**32))
 def test_nothing_is_lost_or_held_twice(case: tuple[Partition, LabelTable, int], seed: int) -> None:
@@ -108,7 +107,6 @@ def test_nothing_is_lost_or_held_twice(case: tuple[Partition, LabelTable, int], 
 WIDE = balanced(3000, ids=np.arange(3000) // 30)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("partition", every(20, 3000, 10, 3), ids=lambda one: type(one).__name__)
 def test_a_function_of_the_seed(partition: Partition) -> None:
     first, again, other = (parts_of(partition.split(WIDE, 20, Randomness(seed))) for seed in (1, 1, 2))

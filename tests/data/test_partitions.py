@@ -54,7 +54,6 @@ def cases(draw: st.DrawFn) -> tuple[Partition, NDArray[np.int64], int, int]:
     return draw(st.sampled_from(options)), labels, clients, classes
 
 
-@pytest.mark.repeats
 @settings(max_examples=100, deadline=None)
 @given(cases(), st.integers(0, 2**32))
 def test_no_example_is_lost_or_held_twice(case: tuple[Partition, NDArray[np.int64], int, int], seed: int) -> None:
@@ -93,7 +92,6 @@ def test_iid_takes_no_heed_of_order() -> None:
     assert counts.max() <= 85
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("alpha", [0.1, 1.0, 10.0])
 def test_dirichlet_shares_have_the_second_moment_of_their_law(alpha: float) -> None:
     # sum_i p_i^2 of a symmetric Dirichlet law over N clients has mean (alpha + 1) / (N alpha + 1).
@@ -219,8 +217,6 @@ def test_sampled_clients_keep_their_examples_when_they_hold_more() -> None:
     assert all(np.array_equal(few.of(client), many.of(client)[:5]) for client in range(10))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("alpha", [0.05, 0.3, 1.0, 10.0])
 def test_sampled_class_shares_have_the_moments_of_their_law(alpha: float) -> None:
     # Of m examples c are of class k: c / m and c (c - 1) / (m (m - 1)) have the means of q_k and of its square.
@@ -235,7 +231,6 @@ def test_sampled_class_shares_have_the_moments_of_their_law(alpha: float) -> Non
         assert (abs(found.mean(axis=0) - expected) < 4.5 * error).all()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("alpha", "classes"), [(1e-3, 2), (0.1, 3), (1.0, 2), (2.5, 4), (50.0, 3)])
 def test_sampled_counts_have_their_exact_law(alpha: float, classes: int) -> None:
     # The count of one class is beta-binomial.
@@ -276,8 +271,6 @@ def test_sampled_takes_any_example_of_a_class(alpha: float | None) -> None:
         assert chisquare(times[labels == label]).pvalue > 1e-4
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("alpha", [0.1, 1e9, None])
 def test_sampled_never_draws_of_an_empty_class(alpha: float | None) -> None:
     labels = np.repeat([1, 4], [30, 10])

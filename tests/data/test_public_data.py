@@ -112,8 +112,6 @@ def test_a_data_set_is_described_with_its_checksum(capsys: pytest.CaptureFixture
         assert words in text
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", [[], ["elsewhere"]])
 def test_the_printed_commands_download_the_data_and_use_them(
     mnist: Server, folder: list[str], capsys: pytest.CaptureFixture[str]

@@ -52,7 +52,6 @@ def test_a_seed_of_zero_is_not_unset(name):
     assert rows(kind(seed=0), seed=1) == rows(kind(), seed=0) != rows(kind(), seed=1)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["Iid", "Dirichlet", "EqualDirichlet", "Shard", "Pathological", "Sampled"])
 def test_a_seed_of_its_own_gives_all_runs_the_examples_of_that_seed(name):
     kind = getattr(partitions, name)

@@ -38,8 +38,6 @@ def texts(node):
             yield from texts(child)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("choice", READERS)
 def test_the_parser_takes_each_setting_in_a_message(tmp_path, choice):
     trees = [ast.parse((PACKAGE / f"{name}.py").read_text()) for name in READERS[choice].split()]
@@ -49,7 +47,6 @@ def test_the_parser_takes_each_setting_in_a_message(tmp_path, choice):
         compose_run([*choice.split(), setting], tmp_path)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("lazy", "white"), [(False, 255), (True, 1)])
 def test_the_printed_settings_leave_images_unscaled(tmp_path, lazy, white):
     for at in range(20):

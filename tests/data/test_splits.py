@@ -43,8 +43,6 @@ def prepared(data: Any, partition: Any, clients: int = 3, seed: int = 0, **setti
     return problem
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("partition", [Natural(), Iid(), Dirichlet(), Sampled()], ids=lambda each: type(each).__name__)
 @pytest.mark.parametrize("keys", [("group",), ("time",), ("group", "time")], ids="+".join)
@@ -121,7 +119,6 @@ def test_given_test_rows_are_checked_and_not_split_again() -> None:
     assert [line.split()[0] for line in data.findings.lines] == [str(each) for each in counts]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("train", "test"),
     [
@@ -160,8 +157,6 @@ def dated(form: str, step: str) -> pd.DataFrame:
     return frame.sample(frac=1, random_state=0)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("form", "step"),
     [
@@ -195,7 +190,6 @@ def test_numbers_whose_order_as_dates_is_unclear_are_rejected() -> None:
         Dataset.from_frame(unclear.assign(when=[f"{2015 + at // 12}.{at % 12 + 1}" for at in range(100)]), time="when")
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("scale", [1e-3, 0.01, 0.25, 1, 7, 1000, 86400])
 @pytest.mark.parametrize("start", [0, 2015, 41900, 1012000, 1.5e9])
 def test_other_numbers_keep_their_order(start: float, scale: float) -> None:
@@ -209,7 +203,6 @@ def with_large_group(position: int, size: int = 600) -> pd.DataFrame:
     return pd.DataFrame({"x": np.arange(len(group)), "group": group, "label": np.arange(len(group)) % 2})
 
 
-@pytest.mark.repeats
 def test_one_large_group_is_never_held_out() -> None:
     for position in range(12):
         frame = with_large_group(position)

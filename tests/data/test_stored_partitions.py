@@ -96,7 +96,6 @@ def test_each_client_has_its_examples_under_its_number(form: str) -> None:
         assert rows(data.test_x, data.test_clients == str(client)) == sorted(X[40:][TEST_INDICES[client]].tolist())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("form", ["json", "data sets"])
 def test_lists_by_client_reach_the_clients_of_the_project(form: str) -> None:
     parts = [list(range(3 * client, 3 * client + 1 + client % 3)) for client in range(12)]
@@ -153,7 +152,6 @@ def test_mistakes_are_rejected(make: Any, message: str) -> None:
         make()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("form", "strategy", "settings"),
     [("mapping", FedAvg, {"private": "head"}), ("lazy", FedAvg, {"private": "head"}), ("lists", FedProto, {})],
@@ -169,7 +167,6 @@ def test_personal_models_are_tested_on_the_given_examples(
         assert (row["samples"], row["test_samples"]) == (len(INDICES[at]), len(y))
 
 
-@pytest.mark.repeats
 def test_a_shared_model_is_tested_at_clients_only_on_request() -> None:
     plain, tested = simulate(FORMS["mapping"]()), simulate(FORMS["mapping"](), every=1)
     assert "test_samples" not in plain.clients

@@ -87,7 +87,6 @@ def write_text(rng: random.Random, rows: list[list[Any]], folder: Path) -> Path:
     return path
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(8))
 def test_every_dialect_gives_the_same_data(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -81,7 +81,6 @@ REJECTED: dict[str, tuple[Callable[[], str], str]] = {
 }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("what", REJECTED)
 def test_what_cannot_be_right_is_rejected_with_its_place(what: str) -> None:
     write, words = REJECTED[what]
@@ -110,7 +109,6 @@ REPORTED: dict[str, tuple[Callable[[], str], str]] = {
 }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("what", REPORTED)
 def test_what_may_be_wrong_is_reported(what: str) -> None:
     write, words = REPORTED[what]
@@ -133,7 +131,6 @@ def test_a_setting_decides_what_a_cell_means(cell: str, settings: dict[str, Any]
     assert TableFile(cells(lambda at: cell), exclude="b", **settings).load().train_x.unique().tolist() == [value]
 
 
-@pytest.mark.repeats
 def test_hospitals_without_a_header_are_clients(capsys: pytest.CaptureFixture[str]) -> None:
     for site in ("north", "south"):
         table("61,?,0", lambda at: f"{40 + at}.0,{['?', -9, 200][at % 3]},{at % 2}", 19, f"heart/{site}.data")
@@ -215,7 +212,6 @@ def test_the_earlier_reading_keeps_its_mistakes() -> None:
     assert encode_table(data.encoding, "rows.csv").equal(torch.from_numpy(x))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("scaling", ["images", "features", "all", "none"])
 def test_a_clean_file_has_the_data_of_the_earlier_reading(scaling: str) -> None:
     row = lambda at: f"{at / 7},{at % 3 == 0},{['NA', '?', 'x'][at % 3]},00{at % 4},{at % 2}.0"  # noqa: E731
@@ -223,7 +219,6 @@ def test_a_clean_file_has_the_data_of_the_earlier_reading(scaling: str) -> None:
     assert content_sha256(source.load()) == content_sha256(source.load(encoding=EARLIER))
 
 
-@pytest.mark.slow
 def test_a_long_text_costs_no_more_than_its_bytes() -> None:
     source = TableFile(table("label,note", lambda at: f"{at % 2},{'word ' * 40_000 if at == 5 else 'no'}", 2000))
     source.load()  # imports
@@ -241,7 +236,6 @@ def test_a_text_that_parquet_stores_once_is_not_copied() -> None:
     assert column.isna().tolist() == [False, True] * 5
 
 
-@pytest.mark.repeats
 def test_data_beyond_the_memory_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (limits, charsets):
         monkeypatch.setattr(module, "memory_limit", lambda: 10**6)

@@ -41,7 +41,6 @@ def lines(form, before=""):
     )
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("name", "text", "settings"),
     [
@@ -72,7 +71,6 @@ def word_rows():
     return pd.DataFrame(rows, columns=["id", "site", "word", "tag"])
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("suffix", ["csv", "tsv", "parquet", "jsonl"])
 @pytest.mark.parametrize("ids", ["all", "first", "by site"])
 def test_a_column_names_the_sentence_of_each_word(suffix, ids, tmp_path):
@@ -118,7 +116,6 @@ def test_empty_rows_between_whole_sentences_do_not_join_them(tmp_path):
     assert sentences(tmp_path / "a.tsv") == [[("a", "O"), ("b", "B-X")], [("c", "O")]] * 3
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("suffix", ["csv", "json.csv", "parquet", "jsonl"])
 def test_prompts_and_completions_may_be_messages(suffix, tmp_path):
     whole, path = chat("a", "b", "it's", "d", system="s"), tmp_path / f"a.{suffix}"

@@ -61,7 +61,6 @@ def write_femnist(files):
     return pixels.astype(np.float32).reshape(-1, 1, 28, 28)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("files", [20, 60])
 def test_femnist_needs_little_more_than_its_tensors(files):
     pixels = write_femnist(files)
@@ -75,7 +74,6 @@ def test_femnist_needs_little_more_than_its_tensors(files):
     assert np.array_equal(data.train_x, (pixels - float(pixels.mean(dtype=float))) / float(pixels.std(dtype=float)))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("partition", [Iid, Natural])
 def test_writers_are_not_mixed_without_a_warning(caplog, partition):
     write_femnist(3)
@@ -83,7 +81,6 @@ def test_writers_are_not_mixed_without_a_warning(caplog, partition):
     assert ("set partition=natural clients=3" in caplog.text) == (partition is Iid)
 
 
-@pytest.mark.repeats
 def test_built_in_data_say_what_they_hold_out(capsys):
     assert main(["run", "model=logistic", "rounds=1", "out=run"]) == 0
     for text in "".join(capsys.readouterr()), Path("run/run.log").read_text():
@@ -104,7 +101,6 @@ def test_too_many_rare_keys_are_refused():
         TableFile("t.jsonl").load()
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("code", "low", "is_found"), [(-9, 0, True), (-999, -20, True), (999, 20, True), (-9, -8, False), (99, 50, False)]
 )

@@ -37,7 +37,6 @@ def test_recordings_are_those_that_numpy_reads() -> None:
     assert np.array_equal(subjects + 1, content["subject"])
 
 
-@pytest.mark.repeats
 @needs_seglearn
 def test_watch_has_4677_windows_standardised_and_told_apart_by_their_nearest_neighbour() -> None:
     data = Watch().load()
@@ -80,7 +79,6 @@ def read_back(data: Dataset, axis: int) -> tuple[torch.Tensor, torch.Tensor]:
     return raw.round().long().split([len(data.train_y), len(data.test_y)])
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("counted")
 @pytest.mark.parametrize(("width", "stride"), [(20, 10), (20, 20), (16, 3), (50, 1)])
 def test_a_fifth_of_each_recording_is_tested_on_and_none_of_its_samples_trained_on(width: int, stride: int) -> None:

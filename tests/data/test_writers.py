@@ -40,7 +40,6 @@ def rows(*parts: tuple[np.ndarray, np.ndarray]) -> list[bytes]:
     return sorted(np.append(x, y).tobytes() for xs, ys in parts for x, y in zip(xs, ys, strict=True))
 
 
-@pytest.mark.slow
 @needs_mlxtend
 def test_mnist5k_is_split_once_and_for_all_and_balanced_exactly():
     data, again = Mnist5k().load(), Mnist5k().load()
@@ -164,7 +163,6 @@ def styled() -> Dataset:
     return Writers().load()
 
 
-@pytest.mark.slow
 @needs_mlxtend
 def test_writers_of_no_strength_write_mnist5k(plain):
     digits = Mnist5k().load()
@@ -173,7 +171,6 @@ def test_writers_of_no_strength_write_mnist5k(plain):
     assert torch.equal(plain.train_y, digits.train_y)
 
 
-@pytest.mark.slow
 @needs_mlxtend
 @pytest.mark.parametrize(("writers", "seed"), [(20, 0), (33, 4)])
 def test_writers_are_dealt_the_same_classes_and_draw_them_in_their_style(writers, seed, plain, styled):
@@ -206,7 +203,6 @@ def score(x: torch.Tensor, y: torch.Tensor) -> float:
     return fitted.score(pixels[held_out], labels[held_out])
 
 
-@pytest.mark.repeats
 @needs_mlxtend
 @needs_sklearn
 def test_the_writer_can_be_told_from_the_image_and_so_can_the_digit(plain, styled):
@@ -234,7 +230,6 @@ class ByWriter(Partition):
         return table.ids
 
 
-@pytest.mark.repeats
 @needs_mlxtend
 def test_fedavg_falls_where_writers_differ(plain, styled):
     def accuracy(data: Dataset) -> float:

@@ -85,7 +85,6 @@ def test_frozen_layers_have_no_outputs_in_the_backward_pass():
     assert (count(False) - count(True)).tolist() == [8 * 500 + 500, 2 * 500, 0]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("make", [mlp, lambda: mlp(True), Functions])
 def test_each_class_in_a_mix_pays_its_own_formula(make):
     compute = DeviceCompute(["slow_phone", "pi4", "pi5"])
@@ -99,7 +98,6 @@ def test_each_class_in_a_mix_pays_its_own_formula(make):
     assert done.summary["joules"] == pytest.approx(watts @ expected, rel=5e-3)
 
 
-@pytest.mark.repeats
 def test_a_report_of_losses_takes_the_outputs_of_the_forward_pass():
     links = run(problem_of(mlp), DeviceCompute("pi4"), cohort=1, selection=PowerOfChoice(2)).links
     expected = seconds_of("pi4", mlp(), torch.ones(24, 8), backward=False)
@@ -116,7 +114,6 @@ class Attending(nn.Module):
         return nn.functional.scaled_dot_product_attention(x, x, x).mean(1)[:, :3]
 
 
-@pytest.mark.repeats
 def test_a_client_pays_for_the_outputs_of_its_own_lengths():
     lengths = [10] * 3 + [30] * 3 + [90] * 3
     rows = [(torch.ones(each, 4), at % 3) for at, each in enumerate(lengths)]
@@ -150,7 +147,6 @@ class Adapted(nn.Module):
         return self.frozen(x) + self.adapter(x)
 
 
-@pytest.mark.repeats
 def test_lora_takes_about_the_time_of_real_adapters():
     strategy = LoRA(fedsim.LocalSGD(steps=1, batch_size=24), rank=2)
     expected = seconds_of("pi4", nn.Sequential(Adapted(8, 500), nn.ReLU(), Adapted(500, 3)), torch.ones(24, 8))
@@ -162,7 +158,6 @@ class OwnSpeeds(DeviceCompute):
         return super().draw_gflops(clients, draw)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("compute", [DeviceCompute("pi4", flops=25_000), OwnSpeeds("pi4")])
 def test_flops_and_speeds_of_a_user_keep_their_meaning(compute):
     done = run(problem_of(mlp), compute)
@@ -170,7 +165,6 @@ def test_flops_and_speeds_of_a_user_keep_their_meaning(compute):
     assert "memory traffic takes no time" in done.manifest["compute_caveat"]
 
 
-@pytest.mark.repeats
 def test_a_resumed_run_keeps_its_outputs(tmp_path, monkeypatch):
     more = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
     first = run(problem_of(mlp), DeviceCompute("pi5"), **more).summary["time"]
@@ -179,7 +173,6 @@ def test_a_resumed_run_keeps_its_outputs(tmp_path, monkeypatch):
     assert "compute_caveat" not in json.loads((tmp_path / "run" / "manifest.json").read_text())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("mix", "flops", "is_corrected"),
     [("pi4", None, True), ({"pi5": 1, "phones": 9}, None, True), ("pi4", 9, False), ("a100", None, False)],

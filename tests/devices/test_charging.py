@@ -23,7 +23,6 @@ def phones():
     return model, *(np.array(each) for each in zip(*seen, strict=True))
 
 
-@pytest.mark.repeats
 def test_batteries_fill_and_drain_at_rates_of_their_own(phones):
     _, battery, plugged, _, _ = phones
     step, inner = np.diff(battery, axis=0), (battery[1:] > 0) & (battery[1:] < 1)
@@ -109,7 +108,6 @@ def test_days_are_alike_from_the_first_on(phones):
                 assert within(difference, 0.0)
 
 
-@pytest.mark.repeats
 def test_a_slot_need_not_divide_a_day():
     model, fine = prepared(Charging(slot=1700.0), 200), prepared(Charging(slot=100.0), 200)
     for slot in range(1, 140):

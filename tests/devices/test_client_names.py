@@ -56,7 +56,6 @@ def hub(found):
     return found.clients.loc[found.links.src.tail(4).mode().item()]
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("names", [NAMES, ("7", "30", "2"), ("hub", "1", "2")])
 @pytest.mark.parametrize("form", ["edges", "graph", "frame", "gml"])
 def test_the_hub_has_its_own_examples(names, form, caplog):
@@ -67,7 +66,6 @@ def test_the_hub_has_its_own_examples(names, form, caplog):
     assert "position" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("more", [[], ["south"]])
 @pytest.mark.parametrize(("match", "rows"), [(True, [2, 3, 1]), ("name", [2, 3, 1]), ("position", [1, 2, 3])])
 def test_clients_get_their_rows(match, rows, more):
@@ -77,13 +75,11 @@ def test_clients_get_their_rows(match, rows, more):
     assert correction.touches(found) == (match != "position")
 
 
-@pytest.mark.repeats
 def test_random_rows_stay_random():
     named, other = (run(each, compute=TraceCompute(table(NAMES))).clients for each in (parts(), Iid()))
     assert named.seconds_per_step.tolist() == other.seconds_per_step.tolist() != [1, 2, 3]
 
 
-@pytest.mark.repeats
 def test_graphs_and_tables_agree_without_a_named_partition():
     compute, network = TraceCompute(table(NAMES), match=True), TraceNetwork(table(NAMES[::-1], "net.csv"), match=True)
     assert hub(run(Iid(), star(*NAMES), compute)).device == "west"
@@ -111,7 +107,6 @@ def test_a_missing_client_is_named():
         run(parts(), compute=TraceCompute(table(NAMES[:2]), match="name"))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("clients", "peers"), [(NAMES[::-1], NAMES), (NAMES, NAMES[::-1])])
 def test_a_resume_notices_other_names_and_uses_them_on_request(clients, peers):
     more = {"out": "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
@@ -122,7 +117,6 @@ def test_a_resume_notices_other_names_and_uses_them_on_request(clients, peers):
     assert hub(run(parts(clients), star(*peers), rounds=3, resume=True, allow_changes=True, **more)).samples == 3
 
 
-@pytest.mark.repeats
 def test_a_resume_follows_the_present_rows_of_a_trace():
     written("devices.csv", "device,period\n" + "".join(f"{name},30\n" for name in NAMES))
     spans = [f"{name},{10 * at},{10 * at + 10}\n" for at, name in enumerate(NAMES)]

@@ -70,7 +70,6 @@ def test_the_widest_normal_jitter_keeps_its_mean_as_it_says():
         compute.NormalCompute(jitter=0.31)
 
 
-@pytest.mark.repeats
 def test_only_who_is_not_above_zero_draws_again():
     speeds = prepared(compute.NormalCompute(mean=1.0, spread=1.0), clients=2000).seconds_per_step
     attempts = []
@@ -201,7 +200,6 @@ SHARES = {"bernoulli": 0.3, "markov": 0.75, "markov-slotted": 2 / 3, "cyclic": 0
 every_model = pytest.mark.parametrize("name", MODELS)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", SHARES)
 def test_the_share_online_is_as_stated_from_the_beginning_and_in_the_long_run(name):
     seen = watch(prepared(MODELS[name](), clients=5000), slots=144)
@@ -210,8 +208,6 @@ def test_the_share_online_is_as_stated_from_the_beginning_and_in_the_long_run(na
     assert within(seen.mean(axis=0), SHARES[name])  # a day's average of each client, independent of the others'
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @every_model
 def test_a_client_lives_the_same_life_in_any_population(name):
     few, many = (watch(prepared(MODELS[name](), clients), slots=200) for clients in (7, 3000))
@@ -220,7 +216,6 @@ def test_a_client_lives_the_same_life_in_any_population(name):
     assert not np.array_equal(few, watch(prepared(MODELS[name](), 7, seed=2), slots=200))
 
 
-@pytest.mark.repeats
 @every_model
 def test_changes_account_for_states_and_long_steps_are_the_net_of_short_ones(name):
     short, long = prepared(MODELS[name](), 60), prepared(MODELS[name](), 60)
@@ -238,7 +233,6 @@ def test_changes_account_for_states_and_long_steps_are_the_net_of_short_ones(nam
     assert len(came) + len(went) > 0
 
 
-@pytest.mark.repeats
 @every_model
 def test_a_checkpoint_or_a_pickle_in_mid_run_has_the_same_future(name, tmp_path):
     model, other = prepared(MODELS[name](), 40), prepared(MODELS[name](), 40)
@@ -260,7 +254,6 @@ def test_a_checkpoint_or_a_pickle_in_mid_run_has_the_same_future(name, tmp_path)
 # ---- availability: spans of Markov and cyclic ----------------------------------------------------
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("slot", [None, 60.0])
 def test_markov_spans_have_their_means(slot):
     up, down, clients, until = 300.0, 100.0, 100, 20_000
@@ -276,7 +269,6 @@ def test_markov_spans_have_their_means(slot):
         assert time / ends == pytest.approx(mean, rel=5 / math.sqrt(ends))
 
 
-@pytest.mark.repeats
 def test_cyclic_spans_are_exact_and_phases_uniform():
     model = prepared(availability.Cyclic(online_time=1500.0, offline_time=500.0), 1000)
     start, switches = model.online.copy(), [[] for _ in range(1000)]
@@ -343,7 +335,6 @@ def test_rates_are_scalar_products_with_weights_that_sum_to_one():
     assert (bounded.min(), bounded[-1]) == (0.15, 0.15)
 
 
-@pytest.mark.repeats
 def test_the_weights_of_labels_are_dirichlet():
     alpha = 0.5
     weights = np.array(
@@ -360,7 +351,6 @@ def standardised(seen, rates, memory):
     return (seen.mean(axis=0) - rates) / np.sqrt(variance)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("pattern", ["bernoulli", "markov"])
 def test_everybody_takes_part_at_its_rate_from_slot_0_on(pattern):
     model = labelled(COUNTS[:3000], pattern=pattern, slot=SLOT)
@@ -484,8 +474,6 @@ CHOSEN = {
 SETTINGS = {"diurnal": ["slot=5", "phase_spread=1"], "label_correlated": ["slot=5", "mean=0.3", "alpha=1.0"]}
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
 @pytest.mark.parametrize("choice", CHOSEN)
 def test_a_run_dispatches_only_to_who_is_there(choice, strategy, tmp_path, monkeypatch):

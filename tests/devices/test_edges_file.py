@@ -81,7 +81,6 @@ def test_a_wrong_file_gets_one_line(tmp_path, text, message):
         graph(tmp_path, text).check(3)
 
 
-@pytest.mark.repeats
 def test_the_command_line_takes_names_and_rejects_unknown_ones(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     rows = [f"{at},{site},{at % 2}" for site in ("Oslo", "Rome", "Bern") for at in range(10)]

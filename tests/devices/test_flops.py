@@ -61,7 +61,6 @@ def run(problem, compute, local, strategy=FedAvg, clients=2, rounds=1, **more):
     return fedsim.simulate(strategy(local), problem, system, stop=fedsim.Stop(rounds=rounds), clients=clients, **more)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("model", "expected"),
     [
@@ -105,7 +104,6 @@ class Last(nn.Module):
         return (output[0] if isinstance(output, tuple) else output)[:, -1, :10]
 
 
-@pytest.mark.repeats
 def test_lstms_and_attention_are_counted():
     lstm = classification(Last(nn.LSTM(8, 256, 2, batch_first=True)), (8, 8))
     assert count_flops(prepared(lstm)).forward == 12_713_984
@@ -135,7 +133,6 @@ class Packed(nn.Module):
         return torch.stack([(each @ each.T @ each).sum(0) for each in texts])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_padded", [False, True])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_client_pays_for_the_lengths_of_its_own_examples(is_padded, seed):
@@ -153,7 +150,6 @@ def test_a_client_pays_for_the_lengths_of_its_own_examples(is_padded, seed):
     assert sorted(found) == pytest.approx(expected, rel=1e-3)
 
 
-@pytest.mark.repeats
 def test_a_report_of_losses_takes_longer_for_longer_texts():
     lengths, clients = np.array([2, 3, 4, 5, 3, 20, 9, 14]), np.arange(8) // 4
     ids = np.where(np.arange(20) < lengths[:, None], 2 + np.arange(20) % 7, 1)
@@ -200,7 +196,6 @@ def test_each_part_of_a_batch_repeats_the_work_per_batch(micro_batch, passes):
     assert found == pytest.approx([passes * 6000 + 10 * 400] * 2, abs=2)
 
 
-@pytest.mark.slow
 @needs("transformers")
 @pytest.mark.parametrize("way", ["grouped_mm", "fallback", "batched_mm"])
 def test_experts_cost_as_much_as_in_a_loop_over_them(way, monkeypatch):
@@ -233,7 +228,6 @@ def test_products_without_a_formula_are_named(function, name, caplog):
     assert re.search(f"the FLOPs of .*{name}.* are not counted, so times are too short", caplog.text)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("flops", [None, 1e6])
 def test_a_full_gradient_takes_the_time_and_the_energy_of_an_epoch(flops):
     def first_task(strategy):
@@ -276,7 +270,6 @@ def test_lora_is_counted_with_separate_adapters(merge):
     assert found == {"training": forward + of_b + through_second + of_a, "forward": forward}
 
 
-@pytest.mark.slow
 def test_a_task_takes_the_time_of_its_rank():
     def seconds(**ranks):
         done = run(classification(mlp()), DeviceCompute("middle_phone"), None, lambda _: LoRA(merge="stacked", **ranks))
@@ -299,7 +292,6 @@ def test_adapters_of_attention_are_counted():
     assert adapted.training == plain.training - of_weights + 3 * (first + second) - to_inputs
 
 
-@pytest.mark.repeats
 def test_counting_changes_neither_statistics_nor_random_numbers():
     def final(compute):
         torch.manual_seed(0)
@@ -309,7 +301,6 @@ def test_counting_changes_neither_statistics_nor_random_numbers():
     assert final(DeviceCompute("middle_phone")) == final(DeviceCompute("middle_phone", flops=1))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("clients", [2, 30])
 @pytest.mark.parametrize(
     ("local", "steps", "examples"),

@@ -82,8 +82,6 @@ def test_dense_and_large_graphs():
     assert ErdosRenyi(0.005).adjacency(2100, DRAW).nnz == pytest.approx(0.005 * 2100 * 2099, rel=0.05)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["dfedavg", "dpsgd", "sa_srrw"])
 def test_a_resumed_run_keeps_its_graph_even_if_networkx_draws_another(name, tmp_path, monkeypatch):
     words = ["problem=quadratic", "clients=12", "rounds=6", "seed=3", "checkpoint.events=9", "topology=random_regular"]
@@ -113,7 +111,6 @@ def test_impossible_graphs_are_rejected(make, text):
         make().prepare(7)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("given", [{"settings": {"topology": TORUS}}, {"vary": {"topology": ["ring", TORUS]}}])
 def test_a_study_with_a_graph_names_the_file(given, tmp_path):
     study = {"methods": {"A": {"strategy": "dfedavg"}}, "budget": {"rounds": 1}, **given}

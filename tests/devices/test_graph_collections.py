@@ -164,7 +164,6 @@ for name in "right", "wrong":
 """
 
 
-@pytest.mark.slow
 def test_stopped_runs_of_0_8_go_on_with_the_right_edges(caplog):
     unpack(RELEASES / "0.8.0" / CODE, Path())
     Path("right.txt").write_text(f"{MARKET} pattern symmetric\n3 3 2\n3 1\n3 2\n")

@@ -78,7 +78,6 @@ def test_a_strategy_takes_graphs_and_matrices(given):
     assert np.array_equal(DFedAvg(topology=given).topology.adjacency(12, DRAW), MATRIX)
 
 
-@pytest.mark.repeats
 def test_a_mixing_matrix_keeps_its_weights_also_after_a_resume(tmp_path):
     np.savetxt(tmp_path / "w.txt", MIXING)
     assert np.array_equal(EdgeFile(str(tmp_path / "w.txt")).mixing_matrix(12, DRAW), MIXING)
@@ -88,7 +87,6 @@ def test_a_mixing_matrix_keeps_its_weights_also_after_a_resume(tmp_path):
     assert resumed.metrics.consensus.iloc[-1] == run(MIXING).metrics.consensus.iloc[-1]
 
 
-@pytest.mark.slow
 def test_runs_on_other_graphs_are_no_seeds_of_one_group(tmp_path):
     runs = [run(each, seed=seed) for seed, each in enumerate([GRAPH, GRAPH.copy(), nx.path_graph(12)])]
     assert sorted(map(len, group(runs).values())) == [1, 2]
@@ -132,7 +130,6 @@ def test_weights_are_no_neighbours_unless_this_is_declared(tmp_path):
     assert EdgeFile(str(tmp_path / "g"), "neighbours").adjacency(4, DRAW).sum() == 12
 
 
-@pytest.mark.repeats
 def test_self_loops_do_not_shrink_models_and_other_such_matrices_get_a_warning(caplog):
     class Loops(fedsim.Topology):
         def adjacency(self, peers, draw):

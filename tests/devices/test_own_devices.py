@@ -53,7 +53,6 @@ def test_every_compute_model_adds_its_fixed_time_once(model):
         assert method(slow) - method(plain) == pytest.approx([2 * NS] * 4, abs=1)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("match", "seed"), [(True, 0), ("position", 1)])
 def test_clients_get_their_rows_by_position(tmp_path, match, seed):
     path = table(tmp_path)
@@ -64,7 +63,6 @@ def test_clients_get_their_rows_by_position(tmp_path, match, seed):
     assert found.clients.device.tolist() == ["clinic", "Hospital", "practice"]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("suffix", [".csv", ".parquet"])
 def test_clients_get_their_rows_by_name_in_all_three_models(tmp_path, suffix):
     devices = pd.read_csv(table(tmp_path, name="all.txt")).assign(period=100)
@@ -104,7 +102,6 @@ def test_a_wrong_table_gets_one_line(tmp_path, text, match, message):
         run(fedsim.System(TraceCompute(table(tmp_path, text), match=match)), named("clinic", "practice"), clients=2)
 
 
-@pytest.mark.repeats
 def test_a_table_takes_the_settings_of_all_compute_models_on_the_command_line(tmp_path):
     path = table(tmp_path, "gflops\n2\n")
     settings = f"compute.path={path} compute.match=position compute.startup=3 compute.flops=1e9 out={tmp_path}/run"

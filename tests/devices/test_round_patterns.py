@@ -71,8 +71,6 @@ def test_fedavg_has_the_clients_and_the_model_of_a_plain_loop(loop):
     np.testing.assert_allclose(*done.model.values(), x, atol=1e-12)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ["fedavg", "fedau", "dfedavg", "fedbuff", "afa_cd"])
 @pytest.mark.parametrize("loop", CASES)
 def test_a_resumed_run_goes_on_with_the_pattern(loop, name, tmp_path):
@@ -157,7 +155,6 @@ def test_only_the_new_defaults_are_left_out_of_hashes():
         assert without_later_settings(config)["availability"].keys() == keys
 
 
-@pytest.mark.repeats
 def test_a_sweep_leaves_out_what_is_meant_for_other_models():
     others = ["availability.slot=5", "availability.offline_time=3"]
     assert list(fit(["availability=cyclic", "availability.groups=2", *others], Composer()).dropped) == others

@@ -19,7 +19,6 @@ LABELS = ["model=logistic", "availability=label_correlated", "availability.mean=
 BERNOULLI = ["problem=quadratic", "availability=bernoulli"]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -42,7 +41,6 @@ def test_stragglers_do_not_change_who_takes_part(name: str, settings: list[str],
         torch.testing.assert_close(drawn.model, timed.model)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["scaffold_m", "fedbuff", "fedcompass", "afa_cd", "fedfix"])
 def test_no_task_is_lost_and_a_resume_has_the_same_bits(name: str, tmp_path: Path) -> None:
     settings, instants = [*BY_ROUND, "availability.p=0.15", "cohort=3", "checkpoint.events=9"], list[Any]()
@@ -60,7 +58,6 @@ def test_a_run_ends_if_no_client_is_ever_online(tmp_path: Path, monkeypatch: pyt
         run("fedavg", *BY_ROUND, "availability.p=0", out=tmp_path / "run")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("slot", "p", "warns"), [(600, 0.5, True), (600, 1, False), (0.5, 0.5, False)])
 def test_few_draws_get_a_warning(slot: float, p: float, warns: bool, tmp_path: Path, caplog) -> None:
     warn_once.cache_clear()

@@ -61,7 +61,6 @@ FILES = {
 }
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("file", FILES)
 def test_each_format_quotes_both_spellings_and_no_other_names(file, caplog):
     read, write = FILES[file]
@@ -77,7 +76,6 @@ def test_each_format_quotes_both_spellings_and_no_other_names(file, caplog):
             assert wanted in line
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("file", "settings"),
     [

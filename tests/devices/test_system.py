@@ -121,7 +121,6 @@ def draws_of(clients, order):
     return [tuple(column[row].item() for column in columns) for row in range(len(ids))]
 
 
-@pytest.mark.repeats
 def test_draws_depend_on_nobody_else_asked_nor_on_order():
     order = list(range(40))
     rows = draws_of(100, order)
@@ -263,7 +262,6 @@ def test_nothing_changes_before_next_change(model):
     assert model.next_change() == due
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("model", MODELS, ids=NAMES)
 def test_a_pickle_in_mid_run_has_the_same_future(model):
     prepared(model, clients=30)
@@ -313,7 +311,6 @@ def test_bernoulli_at_its_ends(p):
     assert model.online.mean() == p
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("slot", [None, 50.0])
 def test_markov_share_of_time_and_memory(slot):
     clients, up, down, step, count = 4000, 300.0, 100.0, 50.0, 100
@@ -334,7 +331,6 @@ def test_markov_share_of_time_and_memory(slot):
     assert kept == pytest.approx(memory, abs=0.01)
 
 
-@pytest.mark.slow
 def test_markov_durations_are_exponential():
     clients, kept, up, down = 200, 20, 300.0, 100.0
     model = prepared(availability.Markov(online_time=up, offline_time=down), clients=clients)
@@ -464,7 +460,6 @@ def test_exponential_jitter_above_one_is_refused():
 # Size
 
 
-@pytest.mark.repeats
 def test_a_million_clients_are_drawn_as_arrays_and_not_again_for_each_change(monkeypatch):
     draws, draw = [], Randomness.__call__
     monkeypatch.setattr(Randomness, "__call__", lambda self, *key: draws.append(key[0]) or draw(self, *key))

@@ -52,7 +52,6 @@ def test_presence_switches_at_the_spans_ends_and_begins_anew_after_the_period(tm
     assert seen == [(at, 0, number % 2 == 0) for number, at in enumerate(times)]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("spans", "online", "times"),
     [
@@ -99,7 +98,6 @@ def traces(draw):
     return devices
 
 
-@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(traces().filter(lambda devices: any(spans for _, spans in devices)), st.booleans(), st.integers(0, 5))
 def test_at_every_instant_a_client_is_online_exactly_in_its_devices_spans(tmp_path_factory, devices, shift, seed):
@@ -280,8 +278,6 @@ def test_files_that_are_no_parquet_or_not_there_are_refused(tmp_path):
             TraceCompute(str(tmp_path))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", ["compute", "network", "availability"])
 def test_mistakes_on_the_command_line_name_the_key_and_end_with_status_2(tmp_path, monkeypatch, capsys, group):
     monkeypatch.chdir(tmp_path)
@@ -308,7 +304,6 @@ def test_a_trace_that_changes_while_a_run_waits_is_noticed(tmp_path):
         model.prepare(1, Randomness(0))
 
 
-@pytest.mark.repeats
 def test_a_killed_presence_goes_on_from_its_saved_attributes(tmp_path):
     path = made(tmp_path / "t", [[(1, 2), (3, 9)], [(0, 5)], []], [10, 7, 4])
     whole, cut = TraceAvailability(path, shift=True), TraceAvailability(path, shift=True)

@@ -86,7 +86,6 @@ def test_an_existing_app_runs_and_leaves_all_records(folder):
 HASHES = ("model_sha256", "events_sha256", "code_sha256", "config_sha256")
 
 
-@pytest.mark.repeats
 def test_it_is_the_same_run_again(folder):
     _, one = run(out="one")
     _, two = run(out="two")
@@ -94,7 +93,6 @@ def test_it_is_the_same_run_again(folder):
     assert run("seed=1", out="other")[1]["model_sha256"] != one["model_sha256"]
 
 
-@pytest.mark.slow
 def test_it_is_the_same_run_in_a_process_of_its_own(folder):
     _, one = run(out="one")
     command = [
@@ -112,7 +110,6 @@ def test_it_is_the_same_run_in_a_process_of_its_own(folder):
     assert [one[name] for name in HASHES] == [other[name] for name in HASHES]
 
 
-@pytest.mark.slow
 def test_settings_reach_the_app_and_its_code_is_part_of_what_a_run_is(folder, copied):
     _, plain = run(app=copied, out="plain")
     _, faster = run("strategy.run_config.learning-rate=0.3", app=copied, out="faster")
@@ -124,7 +121,6 @@ def test_settings_reach_the_app_and_its_code_is_part_of_what_a_run_is(folder, co
     assert changed["model_sha256"] != plain["model_sha256"]
 
 
-@pytest.mark.slow
 def test_an_environment_within_the_folder_is_no_part_of_the_app(folder, copied, monkeypatch):
     _, plain = run(app=copied, out="plain")
     packages = copied / ".venv" / "lib" / "python3" / "site-packages"
@@ -141,7 +137,6 @@ def test_an_environment_within_the_folder_is_no_part_of_the_app(folder, copied, 
     assert installed.time is time
 
 
-@pytest.mark.slow
 def test_settings_come_from_a_file_or_a_text_as_flwr_run_takes_them(folder, copied):
     (folder / "other.toml").write_text("learning-rate = 0.05\nnum-server-rounds = 1\n")
     own = ["strategy=flower", f"app={copied}", "clients=6"]
@@ -170,7 +165,6 @@ def test_a_whole_number_does_for_a_real_one_and_dots_for_tables(copied):
     assert (settings["train.name"], settings["train.nesterov"]) == ("sgd", True)
 
 
-@pytest.mark.slow
 def test_two_apps_whose_packages_have_one_name_are_told_apart(folder, copied):
     server = copied / "flowerapp" / "server_app.py"
     server.write_text(server.read_text().replace('{"accuracy": accuracy, "loss": loss}', '{"mine": loss}'))
@@ -197,7 +191,6 @@ SETTINGS = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("override", SETTINGS)
 def test_a_wrong_setting_is_refused_in_a_line(override, capsys):
     assert refused(capsys, override).startswith(SETTINGS[override])
@@ -246,8 +239,6 @@ FOLDERS = {
 }
 
 
-@pytest.mark.repeats_except(2)
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("mistake", FOLDERS)
 def test_a_folder_that_is_no_app_is_refused_in_a_line(mistake, copied, capsys):
     change, said = FOLDERS[mistake]
@@ -258,7 +249,6 @@ def test_a_folder_that_is_no_app_is_refused_in_a_line(mistake, copied, capsys):
     assert not [name for name in sys.modules if name.partition(".")[0] == "flowerapp"]
 
 
-@pytest.mark.repeats
 def test_there_must_be_an_app_and_it_must_be_a_folder(capsys, folder):
     assert refused(capsys, app=folder / "nowhere") == f"strategy.app={folder}/nowhere: there is no such folder"
     assert main(["run", "strategy=flower"]) == 2
@@ -292,7 +282,6 @@ def test_a_study_takes_the_keys_of_the_command_line():
         Plan(read_study(study | {"methods": {"M": {"grid": {key: [1, 2]}}}}, {}), [], trust=True, rerun=False)
 
 
-@pytest.mark.slow
 def test_a_client_that_raises_ends_the_run_or_loses_its_task(copied, capsys):
     assert stopping(copied, "drop")[0] == 0
     events = pd.read_parquet("run/events.parquet")
@@ -306,7 +295,6 @@ def test_a_client_that_raises_ends_the_run_or_loses_its_task(copied, capsys):
     assert "FlowerApp: the client app raised ValueError: no data (client 1, task 1, 'train')" in said
 
 
-@pytest.mark.repeats
 def test_a_run_that_did_not_end_cannot_be_resumed_and_says_so(copied, capsys):
     stopping(copied, "fail")
     assert (
@@ -323,7 +311,6 @@ def test_a_run_that_did_not_end_cannot_be_resumed_and_says_so(copied, capsys):
     assert sorted(Path("run").rglob("*")) == before
 
 
-@pytest.mark.slow
 def test_a_sweep_runs_an_app_with_several_seeds(folder):
     more = ["strategy=flower", f"app={EXISTING}", *SMALL]
     assert main(["run", "-m", *more, "seed=0,1", "strategy.run_config.learning-rate=0.1,0.05", "out=sweep"]) == 0

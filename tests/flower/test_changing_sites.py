@@ -89,7 +89,6 @@ def changing(grid):
     return grid
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -112,7 +111,6 @@ def test_a_late_and_a_grown_site_lead_to_the_limit_of_a_punctual_start(tmp_path,
     assert float((vector(run) - expected).norm() / expected.norm()) < 0.01
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*WARNING, *WITHOUT_A_LIMIT])
 def test_the_other_methods_use_all_sites_or_say_what_they_ignore(tmp_path, caplog, name):
     settings = f"strategy={name}", "rounds=14", *WITHOUT_A_LIMIT.get(name, "").split()
@@ -122,7 +120,6 @@ def test_the_other_methods_use_all_sites_or_say_what_they_ignore(tmp_path, caplo
     assert WARNING[name] in caplog.text if name in WARNING else "ignores" not in caplog.text
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", ["plain", "resumed", "large"])
 def test_the_servers_control_variate_stays_the_mean_of_the_sites(tmp_path, monkeypatch, case):
     if case == "large":
@@ -148,7 +145,6 @@ IN_APPS = (
 """Without FedAsync, whose limit depends on the order of simultaneous arrivals."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", IN_APPS.split())
 def test_the_same_holds_in_a_flower_app(monkeypatch, name):
     for limit_of_sleep in ("SHORTEST_SLEEP", "LONGEST_SLEEP"):  # one poll for each task
@@ -180,8 +176,6 @@ class Careful(Stale):
         self.seen.append(fed.samples.tolist())
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "is_late"), [("Stale", True), ("Stale", False), ("Careful", True)])
 def test_a_users_strategy_gets_the_change_or_a_warning(tmp_path, caplog, name, is_late):
     grid, seen = sites_grid(tmp_path, f"strategy._target_={__name__}.{name}", "rounds=5"), []
@@ -191,8 +185,6 @@ def test_a_users_strategy_gets_the_change_or_a_warning(tmp_path, caplog, name, i
     assert ("does not define on_samples" in caplog.text) == is_outdated == (name == "Stale" and is_late)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_old_node", [False, True])
 def test_epsilon_counts_the_sampling_rate_of_a_site_that_shrinks(tmp_path, is_old_node):
     grid = sites_grid(tmp_path, "privacy=examples", "local.batch_size=10", "local.steps=1")
@@ -206,7 +198,6 @@ def test_epsilon_counts_the_sampling_rate_of_a_site_that_shrinks(tmp_path, is_ol
     assert site.epsilon == pytest.approx(epsilon(2, 1.1, 1e-5, 0.5 if is_old_node else 0.1))
 
 
-@pytest.mark.slow
 def test_a_site_that_grows_stays_within_its_epsilon(tmp_path):
     settings = "privacy=examples", "privacy.epsilon=3", "local.batch_size=10", "local.steps=1", "rounds=8"
     grid = sites_grid(tmp_path, *settings)
@@ -216,8 +207,6 @@ def test_a_site_that_grows_stays_within_its_epsilon(tmp_path):
     assert clients.epsilon.max() <= 3
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_restarted", [True, False])
 def test_a_rejected_site_joins_when_it_is_mended(tmp_path, caplog, is_restarted):
     grid = sites_grid(tmp_path, "rounds=5", speeds=(4.0 if is_restarted else 40.0,) * 3)
@@ -229,8 +218,6 @@ def test_a_rejected_site_joins_when_it_is_mended(tmp_path, caplog, is_restarted)
     assert caplog.text.count("node 1002 is rejected") == 1
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
 def test_no_task_is_sent_after_the_last_round(tmp_path, strategy):
     grid = grid_of(tmp_path, f"strategy={strategy}")
@@ -238,8 +225,6 @@ def test_no_task_is_sent_after_the_last_round(tmp_path, strategy):
     assert sum(each.metadata.message_type == TRAIN for each in grid.pushed) == (run.events.down_bytes > 0).sum() == 6
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(("strategy", "good"), [("fedcompass", 0), ("fedavg", 0), ("fedbuff", 2), ("fedfix", 0)])
 def test_a_run_whose_tasks_all_fail_ends_with_their_error(tmp_path, strategy, good):
     def tamper(asked, reply):
@@ -252,7 +237,6 @@ def test_a_run_whose_tasks_all_fail_ends_with_their_error(tmp_path, strategy, go
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_a_site_with_another_version_of_an_imported_file_is_named(tmp_path, monkeypatch, caplog):
     code = "import site_rate\nfrom fedsim.strategies.fedavg import FedAvg\nclass Own(FedAvg): ...\n"
     (tmp_path / "site_method.py").write_text(code)

@@ -165,7 +165,6 @@ def shell(text: str) -> list[list[str]]:
     return [shlex.split(line) for line in lines if line.startswith("    ")]
 
 
-@pytest.mark.slow
 def test_the_commands_of_the_apps_readme(capsys: pytest.CaptureFixture[str], folder: Path) -> None:
     (folder / "experiments").symlink_to(ROOT / "experiments")
     make, here, report, several = shell((ROOT / "experiments/flower_app/README.md").read_text())
@@ -253,7 +252,6 @@ def test_a_superlink_refuses_a_largest_reply_that_is_none(given: str, capsys: py
     assert capsys.readouterr().err == f"fedsim: --largest-reply={given}: must be a whole number >= 1\n"
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("words", WRONG)
 def test_bad_input_is_one_line_and_nothing_is_written(
     words: str, capsys: pytest.CaptureFixture[str], folder: Path
@@ -314,7 +312,6 @@ def test_a_signal_leaves_no_half_of_the_files(
     assert (shown.out, list(folder.iterdir())) == ("", [])
 
 
-@pytest.mark.repeats
 def test_it_is_told_where_the_records_will_be(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["deploy", *QUICK, "clients=2", "out=there"]) == 0
     assert "# Its records are written to there.\n" in capsys.readouterr().out

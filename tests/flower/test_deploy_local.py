@@ -229,7 +229,6 @@ def test_a_supernode_that_exits_before_the_run_starts_ends_the_deployment(
     assert capsys.readouterr().err.endswith(expected)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_a_signal_in_mid_run_stops_everything(
     number: signal.Signals,

@@ -17,7 +17,7 @@ from fedsim.flower.launch.commands import Command
 from fedsim.flower.launch.local import LocalDeployment, Process, free_ports
 from fedsim.runs.storage.directory import in_use
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.xdist_group("deploy")]
+pytestmark = pytest.mark.xdist_group("deploy")
 
 COMMON = "clients=3", "cohort=3", "partition=iid", "model.hidden=[8]"
 REQUIRED = "deployment.min_sites=3"

@@ -26,7 +26,7 @@ from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.server.restarts import read_start
 from fedsim.runs.storage.directory import in_use
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("deploy")]
+pytestmark = pytest.mark.xdist_group("deploy")
 
 SETTINGS = (
     "strategy=scaffold", "rounds=3", "clients=2", "cohort=2", "model=logistic", "partition=iid", "local.steps=3",

@@ -25,7 +25,6 @@ from fedsim.flower.launch.commands import write_deployment
 from fedsim.flower.launch.local import LocalDeployment, Process, free_ports
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.xdist_group("deploy"),
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can start processes of other users and make networks"),
 ]

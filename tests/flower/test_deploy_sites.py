@@ -21,7 +21,7 @@ from fedsim.flower.launch.commands import APP_PROJECT, Command
 from fedsim.flower.launch.local import LocalDeployment, free_ports
 from fedsim.runs.storage.directory import in_use
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.xdist_group("deploy")]
+pytestmark = pytest.mark.xdist_group("deploy")
 
 FILES = {
     "pyproject.toml": APP_PROJECT.replace("fedsim.flower.client_app", "site_app"),

@@ -59,7 +59,6 @@ def sent(capsys: pytest.CaptureFixture[str], *words: str) -> set[str]:
     return set(names) - {".info/CONTENT", "pyproject.toml"}
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("app", [".", "my_app"])
 def test_an_app_has_the_code_and_no_runs_data_keys_or_copies(app: str, capsys: pytest.CaptureFixture[str]) -> None:
     others = "runs/a/.fedsim-run runs/a/config.yaml study/.fedsim-outputs study/report.md sites/0/train.json rows.jsonl"
@@ -91,7 +90,6 @@ def test_named_code_travels_without_an_app_and_yields_to_a_nodes_own(
     assert __import__("sent_net").net().in_features == 7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedadam", "async_diloco"])
 def test_a_stored_run_is_deployed_as_its_command_would_be(strategy: str) -> None:
     words = [*DATA, f"strategy={strategy}", "local.lr=0.03", "schedule=cosine", "rounds=1"]
@@ -103,7 +101,6 @@ def test_a_stored_run_is_deployed_as_its_command_would_be(strategy: str) -> None
     assert configured().config["schedule"]["rounds"] == 7
 
 
-@pytest.mark.slow
 def test_a_method_of_a_study_has_its_chosen_values(capsys: pytest.CaptureFixture[str]) -> None:
     methods = {"A": {"strategy": "fedavg"}, "B": {"strategy": "scaffold", "grid": {"local.lr": [0.0, 0.01]}}}
     settings = {"problem": "least_squares", "clients": 2, "cohort": 2}
@@ -115,7 +112,6 @@ def test_a_method_of_a_study_has_its_chosen_values(capsys: pytest.CaptureFixture
     assert (configured().choices["strategy"], configured().config["local"]["lr"]) == ("scaffold", 0.01)
 
 
-@pytest.mark.slow
 def test_only_the_code_of_a_trusted_run_is_imported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -134,7 +130,6 @@ def test_only_the_code_of_a_trusted_run_is_imported(
     assert main(["deploy", "tuned", "--trust"]) == 0
 
 
-@pytest.mark.slow
 def test_bad_input_with_a_run_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", *DATA, "rounds=1", "out=tuned"]) == 0
     for words, line in {

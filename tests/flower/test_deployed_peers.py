@@ -81,8 +81,6 @@ def test_the_server_mixes_what_the_nodes_send_and_counts_only_that(tmp_path, cap
     assert ("deployment.min_sites=3 waits for all sites" in caplog.text) == bool(absent)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "words",
     [
@@ -97,11 +95,8 @@ def test_the_server_mixes_what_the_nodes_send_and_counts_only_that(tmp_path, cap
         f"strategy=dfedavg topology=line {DIGITS} strategy.own_start=true strategy.keep_variance=true",
         f"strategy=dfedavg topology=line {DIGITS} attack=label_flip attack.clients=[1] problem.client_test=0.2",
         # Large enough to be mixed in place
-        pytest.param("strategy=dfedavg topology=erdos_renyi", marks=pytest.mark.slow),
-        pytest.param(
-            f"strategy=dfedsam_mgs topology=line {DIGITS} model.hidden=[16000]",
-            marks=[pytest.mark.slow, pytest.mark.long],
-        ),
+        "strategy=dfedavg topology=erdos_renyi",
+        f"strategy=dfedsam_mgs topology=line {DIGITS} model.hidden=[16000]",
     ],
 )
 def test_a_deployment_with_a_killed_server_equals_its_simulation(tmp_path, words):
@@ -125,7 +120,6 @@ def test_a_run_that_is_stopped_between_gossip_steps_resumes(tmp_path):
     assert difference(deployed(grid).model, simulated(grid, SPEEDS).model) <= 1e-12
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("strategy", ["dfedsam_mgs", "dpsgd", "GradientTracking", "RareGossip"])
 def test_a_round_whose_tasks_all_fail_is_repeated(tmp_path, strategy):
     words = f"strategy={strategy}", "topology=line", "local.steps=1", "local.batch_size=10000", "rounds=3"
@@ -142,7 +136,6 @@ def test_a_round_whose_tasks_all_fail_is_repeated(tmp_path, strategy):
     assert difference(run.model, simulated(grid, SPEEDS).model) <= 1e-9
 
 
-@pytest.mark.repeats
 def test_tasks_that_keep_failing_spend_no_round(tmp_path):
     grid = grid_of(tmp_path, *MGS)
     failing(grid, lambda task: task["task"] >= 3)
@@ -153,7 +146,6 @@ def test_tasks_that_keep_failing_spend_no_round(tmp_path):
     assert difference(deployed(grid).model, simulated(grid, SPEEDS).model) <= 1e-12
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("how", ["node", "file"])
 @pytest.mark.parametrize("site", [0, 2])
 def test_with_all_sites_required_an_outage_leaves_the_model_as_it_is(tmp_path, how, site):
@@ -184,8 +176,6 @@ def test_each_site_evaluates_the_mean_model_and_its_own(tmp_path):
             assert run.clients[column][site] == pytest.approx(loss.item(), abs=1e-5)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.xdist_group("older nodes")
 def test_an_older_node_trains_as_a_peer_and_evaluates_only_the_mean_model(tmp_path, caplog):
     old = deployed(use_releases(with_test_files(tmp_path / "old"), "0.7.0", "0.8.0"))
@@ -201,7 +191,6 @@ def test_only_the_server_needs_the_file_of_the_graph(tmp_path):
     assert difference(run.model, simulated(grid_of(tmp_path, *MGS), SPEEDS).model) <= 1e-12
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", ["dfedavg", "dpsgd"])
 def test_private_steps_are_counted_as_in_a_simulation(tmp_path, strategy):
     private = "privacy=examples", "privacy.noise_multiplier=1"
@@ -228,7 +217,6 @@ def test_calibration_fits_no_links(tmp_path):
     assert "say nothing about links between peers" in result.notes[0]
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("words", "said"),
     [

@@ -23,8 +23,6 @@ PRIVATE = ["strategy=fedavg", "strategy.weighting=uniform", "rounds=3", "privacy
            "privacy.noise_multiplier=0"]  # fmt: skip
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "choice",
     [
@@ -42,8 +40,6 @@ def test_two_rounds_on_nodes_give_the_simulated_model(tmp_path, choice):
     assert difference(run.model, prediction.model) <= 1e-6
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -98,7 +94,6 @@ def test_the_noise_of_a_deployment_does_not_follow_from_the_seed(tmp_path):
     assert not torch.equal(one, other)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("choice", [["compression=qsgd", "compression.bits=2"], ["strategy=hidenseek"]], ids=" ".join)
 def test_compressed_updates_are_as_small_as_the_records_say(tmp_path, choice):
     grid = grid_of(tmp_path, *IMAGES, *choice)
@@ -128,7 +123,6 @@ def test_bytes_that_are_no_compressed_vector_are_rejected(tmp_path):
     assert set(deployed(grid).summary["outcomes"]) == {"rejected", "pending"}
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("overrides", "line"),
     [
@@ -143,7 +137,6 @@ def test_what_nodes_cannot_do_is_rejected(tmp_path, overrides, line):
         deployed(grid_of(tmp_path, *overrides))
 
 
-@pytest.mark.repeats
 def test_the_fastest_nodes_are_selected(tmp_path, monkeypatch):
     # Real measurements of three equal nodes would have any order.
     monkeypatch.setattr("fedsim.flower.client_app.seconds_per_gradient", lambda learner, client: 10.0 * client)
@@ -211,7 +204,6 @@ def assert_is_its_simulation(grid):
     return run, prediction
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [each for each in STRATEGIES if each not in REJECTED])
 def test_every_strategy_that_can_be_deployed_is_its_simulation(tmp_path, name):
     grid = grid_of(tmp_path, f"strategy={name}", "cohort=2", "rounds=6", *NEEDED.get(name, ()), speeds=SPEEDS)
@@ -220,8 +212,6 @@ def test_every_strategy_that_can_be_deployed_is_its_simulation(tmp_path, name):
     assert_is_its_simulation(grid)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -239,7 +229,6 @@ def test_weights_by_speed_use_what_the_nodes_have_measured(tmp_path, overrides):
     assert run.events["arrived"].dropna().tolist() == pytest.approx(prediction.events["arrived"].dropna().tolist())
 
 
-@pytest.mark.repeats
 def test_what_clients_keep_at_their_nodes_is_what_they_keep_in_the_simulation(tmp_path):
     # A buffered result is used while its client is at work on the next one, which began from what it had made.
     speeds = (0.25, 0.625, 1.125)

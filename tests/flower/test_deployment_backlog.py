@@ -20,7 +20,6 @@ def outcomes(run):
     return run.events["outcome"][run.events["client"] == 2].tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("slow_seconds", [12.0, 35.0, 59.9])
 def test_a_node_that_was_slow_once_is_useful_again(tmp_path, slow_seconds):
     grid = grid_of(tmp_path, *ROUNDS, speeds=(1.0, 1.0, slow_seconds), poll_seconds=1.0)
@@ -32,7 +31,6 @@ def test_a_node_that_was_slow_once_is_useful_again(tmp_path, slow_seconds):
     assert len(grid.asked) <= 3  # only the tasks of the end have replies that were not pulled
 
 
-@pytest.mark.slow
 def test_a_node_whose_task_was_lost_is_useful_again(tmp_path):
     grid = grid_of(tmp_path, *ROUNDS, speeds=(1.0, 1.0, 1.0), poll_seconds=1.0)
     grid.nodes[1002].silent = (TRAIN,)

@@ -53,7 +53,6 @@ def assert_is_one_step_on(grid, run, x, y):
     torch.testing.assert_close(model, (start - 0.5 * start.grad).detach(), rtol=0, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_nodes_read_their_tables_with_the_columns_scaling_and_classes_of_the_server(tmp_path):
     (tmp_path / "server").mkdir()
     table(60, 0).assign(doctor="A").to_csv(tmp_path / "server/all.csv", index=False)
@@ -73,7 +72,6 @@ def test_nodes_read_their_tables_with_the_columns_scaling_and_classes_of_the_ser
     assert_is_one_step_on(grid, run, (raw - mean) / deviation, torch.tensor((rows["sick"] == "yes").to_numpy()).long())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lazy", ["false", "true"])
 def test_nodes_read_their_images_with_the_size_scaling_and_classes_of_the_server(tmp_path, lazy):
     write_images(tmp_path / "server", {"cat": 10, "dog": 10})
@@ -92,14 +90,12 @@ def test_nodes_read_their_images_with_the_size_scaling_and_classes_of_the_server
     assert_is_one_step_on(grid, run, x, torch.tensor([int(name == "dog") for name, _ in examples]))
 
 
-@pytest.mark.repeats
 def test_a_deployment_on_lazy_data_is_its_simulation(tmp_path):
     write_images(tmp_path / "pets", {"cat": 10, "dog": 10})
     grid = grid_of(tmp_path, *ONE_STEP, "data=image_folder", f"data.path={tmp_path}/pets", "data.lazy=true")
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
-@pytest.mark.repeats
 def test_a_node_needs_no_trace_of_the_server(tmp_path):
     write_trace(tmp_path / "server", {"seconds_per_step": np.array([0.1, 0.2])}, None)
     grid = grid_of(tmp_path, "compute=trace", f"compute.path={tmp_path}/server", wait_seconds=1.0)
@@ -108,8 +104,6 @@ def test_a_node_needs_no_trace_of_the_server(tmp_path):
     assert deployed(grid).summary["version"] == 2
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("own", "reason"),
     [
@@ -131,7 +125,6 @@ def test_a_node_whose_data_do_not_fit_is_rejected_with_the_reason(tmp_path, own,
         without_the_server(grid, tmp_path / "server")
 
 
-@pytest.mark.repeats
 def test_running_statistics_that_stay_at_the_clients_are_rejected(tmp_path):
     model = ("problem=classification", "data=digits", "model.hidden=[8]", "model.batch_norm=true", "partition=iid")
     with pytest.raises(ConfigError, match=r"problem\.buffers=local.*needs a simulation"):
@@ -157,7 +150,6 @@ def write_files(folder, counts):
 TRAIN_ARRAYS = {"x_train": 20, "y_train": 20}
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("settings", "path", "files"),
     [

@@ -12,7 +12,6 @@ def outcomes(run, client):
     return run.events.loc[run.events["client"] == client, "outcome"].tolist()
 
 
-@pytest.mark.repeats
 def test_a_killed_node_loses_its_task_and_the_run_ends_with_what_is_left(tmp_path):
     grid = grid_of(tmp_path, "rounds=4", "local.steps=10", speeds=(0.1, 0.1, 0.3))
     grid.clock.later(2.05, lambda: grid.remove(1002))
@@ -42,7 +41,6 @@ def test_a_node_that_disconnects_just_after_it_was_listed_gets_no_further_task(t
     assert outcomes(deployed(grid), 2) == ["applied", "interrupted"]
 
 
-@pytest.mark.repeats
 def test_a_node_that_comes_while_the_run_goes_on_takes_part(tmp_path):
     grid = grid_of(tmp_path, "rounds=6", "local.steps=10", speeds=(0.1, 0.1), wait_seconds=0.5)
     grid.nodes[1000].config["num-partitions"] = grid.nodes[1001].config["num-partitions"] = 3
@@ -55,7 +53,6 @@ def test_a_node_that_comes_while_the_run_goes_on_takes_part(tmp_path):
     assert "the run starts with 2 of 3 clients" in (tmp_path / "out" / "run.log").read_text()
 
 
-@pytest.mark.repeats
 def test_a_client_comes_back_as_another_node(tmp_path):
     grid = grid_of(tmp_path, "strategy=fedbuff", "cohort=3", "rounds=8", "local.steps=10", speeds=(0.1, 0.1, 0.1))
     grid.clock.later(1.55, lambda: grid.remove(1001))
@@ -67,7 +64,6 @@ def test_a_client_comes_back_as_another_node(tmp_path):
     assert "client 1 now runs on a different node" in (tmp_path / "out" / "run.log").read_text()
 
 
-@pytest.mark.slow
 def test_another_node_of_a_client_may_have_more_local_data(tmp_path):
     grid = grid_of(
         tmp_path, *IMAGES, "rounds=4", "local.steps=10", loader="support.own_data:examples", speeds=(0.1, 0.1, 0.1)
@@ -111,8 +107,6 @@ def test_nodes_without_a_number_get_the_lowest_free_ones(tmp_path):
     assert len(to) == 3
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("config", "said"),
     [
@@ -148,7 +142,6 @@ def test_a_run_whose_nodes_are_all_gone_says_so(tmp_path):
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_a_client_whose_code_raises_fails_its_task_only(tmp_path):
     grid = grid_of(tmp_path, "strategy=fedbuff", "rounds=3")
 
@@ -166,7 +159,6 @@ def test_a_client_whose_code_raises_fails_its_task_only(tmp_path):
     assert r"has lost task 1: ValueError: no\x1b[2J such file" in (tmp_path / "out" / "run.log").read_text()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("override", "said"),
     [
@@ -188,7 +180,6 @@ def test_an_unknown_setting_of_a_deployment_names_the_nearest():
         DeploymentSettings.parse({"wait_second": 3})
 
 
-@pytest.mark.slow
 def test_a_node_says_when_it_is_ready_and_how_many_steps_it_will_make(tmp_path):
     grid = grid_of(tmp_path, "strategy=afa_cs", "cohort=2", "rounds=20", speeds=(0.1, 0.1, 0.1))
     grid.nodes[1001].config |= {"pause": 5.0, "steps": 7}
@@ -203,7 +194,6 @@ def test_a_node_says_when_it_is_ready_and_how_many_steps_it_will_make(tmp_path):
     assert set(run.events.loc[run.events["client"] == 0, "steps"]) != {7}
 
 
-@pytest.mark.repeats
 def test_only_where_clients_choose_their_steps_does_what_a_node_says_count(tmp_path):
     grid = grid_of(tmp_path, "local.steps=3")
     grid.nodes[1001].config["steps"] = 7
@@ -230,7 +220,6 @@ def test_a_late_timer_keeps_its_place_among_others():
     assert queue.next_time() == 60
 
 
-@pytest.mark.repeats
 def test_a_node_that_rests_is_asked_by_nobody_in_the_instant_of_its_answer(tmp_path):
     grid = grid_of(
         tmp_path, "strategy=fedcompass", "cohort=2", "rounds=8", "strategy.min_steps=4", "strategy.max_steps=20",

@@ -21,7 +21,6 @@ def test_nodes_that_are_slow_to_start_are_not_called_unconnected(tmp_path):
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_only_a_late_site_is_announced(tmp_path, caplog):
     joins_late(grid := sites_grid(tmp_path, "rounds=4"), seconds=2.5)
     deployed(grid)
@@ -29,7 +28,6 @@ def test_only_a_late_site_is_announced(tmp_path, caplog):
     assert [each for each in warnings if "has joined" in each] == ["client 2 has joined, with 100 examples"]
 
 
-@pytest.mark.repeats
 def test_the_server_names_its_number_and_whose_rows_it_counts(tmp_path, monkeypatch, capsys):
     grid = sites_grid(tmp_path, "rounds=1")
     run = deployed(grid)
@@ -42,7 +40,6 @@ def test_the_server_names_its_number_and_whose_rows_it_counts(tmp_path, monkeypa
     assert "describes only the server's" in printed
 
 
-@pytest.mark.repeats
 def test_a_stopped_run_is_not_called_damaged(tmp_path):
     def stop(run):
         if run.round == 1:

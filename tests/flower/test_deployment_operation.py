@@ -21,7 +21,6 @@ from fedsim.flower.programs import lost_answers
 SPEEDS = (0.1, 0.2, 0.3)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("method", ["get_nodes", "push_messages", "pull_messages"])
 def test_a_stop_in_any_request_saves_a_run_that_goes_on_to_the_same_model(
     method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -43,7 +42,6 @@ def test_a_stop_in_any_request_saves_a_run_that_goes_on_to_the_same_model(
     assert difference(deployed(grid).model, deployed(whole).model) == 0
 
 
-@pytest.mark.repeats
 def test_the_task_of_a_node_that_restarts_between_two_polls_ends(tmp_path: Path) -> None:
     grid = grid_of(tmp_path, speeds=SPEEDS)
     grid.get_nodes = lambda: [
@@ -70,8 +68,6 @@ def test_a_node_waits_until_its_killed_process_counts_as_offline(
     assert sum(pauses) == min(free_after, 90)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "words",
     [
@@ -104,7 +100,6 @@ def test_the_server_gets_the_reason_why_a_node_with_mods_cannot_train(given, rea
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_a_node_trains_on_its_threads_to_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 2)
     grid, plain = (grid_of(tmp_path / name, *IMAGES, "local.steps=2") for name in "ab")

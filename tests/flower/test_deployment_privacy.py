@@ -18,8 +18,6 @@ PRIVATE = ("privacy=gaussian", "strategy.weighting=uniform")
 AT_NODES = (*PRIVATE, "privacy.noise_by=client")
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("noise_by", "updates"), [("client", 3), ("server", 1)])
 def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
     wide = ("problem=quadratic", "problem.dimension=5000", "rounds=1", "local.batch_size=10")
@@ -30,8 +28,6 @@ def test_the_chosen_noise_is_in_the_model(tmp_path, caplog, noise_by, updates):
     assert "follows from its seed" not in caplog.text
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -48,7 +44,6 @@ def test_every_task_that_a_node_gets_is_a_release(tmp_path, overrides):
     assert run.guarantee.epsilon <= (run.setting("privacy.budget") or float("inf"))
 
 
-@pytest.mark.slow
 def test_a_deployment_counts_its_initial_model_and_may_get_a_larger_budget(tmp_path, caplog, monkeypatch):
     first = deployed(grid_of(tmp_path / "first", *AT_NODES, "rounds=2"))
     three, five = (epsilon(releases + 0.5, 0.5, 1e-5) for releases in (3, 5))
@@ -71,7 +66,6 @@ def test_a_deployment_counts_its_initial_model_and_may_get_a_larger_budget(tmp_p
     assert "same seed" not in caplog.text  # the noise of deployments is secret
 
 
-@pytest.mark.slow
 def test_nodes_clip_the_change_of_their_adapters(tmp_path):
     idle_clip = ("privacy.noise_multiplier=0", "privacy.clip=0.1", "local.steps=2", "local.clip=1")
     grid = grid_of(tmp_path, *IMAGES, *AT_NODES, "strategy=flora", *idle_clip)
@@ -79,8 +73,6 @@ def test_nodes_clip_the_change_of_their_adapters(tmp_path):
     assert difference(deployed(grid).model, simulated(plain, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "stage",
     [
@@ -93,7 +85,6 @@ def test_nodes_and_server_agree_that_a_first_update_is_a_whole_model(tmp_path, s
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
-@pytest.mark.repeats
 def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp_path):
     settings = (*IMAGES, *PRIVATE, "round.sampling=online", "rounds=1", "local.steps=1")
     run = deployed(grid_of(tmp_path, *settings, loader="support.own_data:examples"))
@@ -101,7 +92,6 @@ def test_the_server_plans_for_all_clients_before_their_nodes_report_examples(tmp
     assert all(torch.isfinite(each).all() for each in run.model.values())
 
 
-@pytest.mark.repeats
 def test_nodes_get_no_ranges_of_columns(tmp_path, monkeypatch):
     sent, pack = [], DataEncoding.pack
     monkeypatch.setattr(DataEncoding, "pack", lambda self: sent.append(self.json) or pack(self))
@@ -115,7 +105,6 @@ def test_nodes_get_no_ranges_of_columns(tmp_path, monkeypatch):
 EXAMPLES = (*IMAGES, "privacy=examples", "local.steps=2", "local.batch_size=50", "local.lr=0.1")
 
 
-@pytest.mark.slow
 def test_nodes_draw_secret_batches_and_noise_of_the_accounted_size(tmp_path, caplog):
     settings = (*EXAMPLES, "rounds=1", "privacy.epsilon=0.05")
     one, other = (deployed(grid_of(tmp_path / name, *settings)) for name in "ab")
@@ -128,7 +117,6 @@ def test_nodes_draw_secret_batches_and_noise_of_the_accounted_size(tmp_path, cap
     assert difference(*(deployed(grid_of(tmp_path / name, *without_noise)).model for name in "cd")) > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["rounds=3", "privacy.tasks=3"])
 def test_every_private_task_that_was_sent_counts_after_a_restart(tmp_path, limit):
     grid = grid_of(tmp_path, *EXAMPLES, "rounds=9", limit, speeds=(0.25, 0.5, 0.75))
@@ -139,7 +127,6 @@ def test_every_private_task_that_was_sent_counts_after_a_restart(tmp_path, limit
     assert (max(sent.values()) > 3) == (limit == "rounds=3")
 
 
-@pytest.mark.slow
 def test_correlated_noise_is_cancelled_after_a_restart(tmp_path):
     wide = ("problem=quadratic", "problem.dimension=5000", "rounds=2", "local.batch_size=10", "privacy.clip=0.01")
     grid = grid_of(

@@ -32,7 +32,6 @@ def predicted(grid, out):
     return parts.run()
 
 
-@pytest.mark.repeats
 def test_a_deployment_leaves_the_tables_of_a_simulation_on_a_wall_clock(tmp_path):
     grid = grid_of(tmp_path, "strategy=fedbuff", "cohort=2", "rounds=5", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -50,7 +49,6 @@ def test_a_deployment_leaves_the_tables_of_a_simulation_on_a_wall_clock(tmp_path
     assert not (out / "checkpoint").exists()
 
 
-@pytest.mark.repeats
 def test_times_of_a_task_lie_in_their_order_and_bytes_are_what_travelled(tmp_path):
     grid = grid_of(tmp_path, "rounds=3", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -70,7 +68,6 @@ def test_times_of_a_task_lie_in_their_order_and_bytes_are_what_travelled(tmp_pat
     assert run.clients["up_bytes_per_second"].isna().all()
 
 
-@pytest.mark.slow
 def test_a_report_lays_a_deployment_beside_the_simulation_that_predicted_it(tmp_path, capsys):
     grid = grid_of(tmp_path, "cohort=2", "rounds=6", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -88,7 +85,6 @@ def test_a_report_lays_a_deployment_beside_the_simulation_that_predicted_it(tmp_
     assert times[0] == pytest.approx(float(run.metrics["time"].iloc[3]), abs=1e-6)
 
 
-@pytest.mark.repeats
 def test_profile_is_what_was_measured(tmp_path):
     grid = grid_of(tmp_path, "rounds=3", "local.steps=4", speeds=(0.25, 0.5, 0.5))
     seen = []
@@ -97,7 +93,6 @@ def test_profile_is_what_was_measured(tmp_path):
     assert seen[-1] == pytest.approx([1.0, 2.0, 2.0], abs=0.05)
 
 
-@pytest.mark.repeats
 def test_a_real_deadline_calls_stragglers_back(tmp_path):
     grid = grid_of(tmp_path, "rounds=2", "round.deadline=2.5", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -106,7 +101,6 @@ def test_a_real_deadline_calls_stragglers_back(tmp_path):
     assert run.events["dispatched"].unique()[1] == pytest.approx(2.5)
 
 
-@pytest.mark.repeats
 def test_time_limit_is_in_wall_seconds(tmp_path):
     grid = grid_of(tmp_path, "rounds=null", "time_limit=5.5", "local.steps=4", speeds=SPEEDS)
     run = deployed(grid)
@@ -115,7 +109,6 @@ def test_time_limit_is_in_wall_seconds(tmp_path):
     assert run.summary["version"] == 1
 
 
-@pytest.mark.repeats
 def test_a_signal_stops_a_deployment_that_waits_for_nodes(tmp_path):
     grid = grid_of(tmp_path, speeds=())
     grid.clock.later(3.0, lambda: signal.raise_signal(signal.SIGTERM))
@@ -129,8 +122,6 @@ def test_a_signal_stops_a_deployment_that_waits_for_nodes(tmp_path):
     assert deployed(grid).summary["version"] == 2
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("schedule", ["checkpoint.events=1", "checkpoint.seconds=3600"])
 def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
     grid = grid_of(tmp_path, schedule, "rounds=4", "local.steps=4", speeds=SPEEDS)
@@ -149,7 +140,6 @@ def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
     assert torch.equal(load_file(file)["x"], run.model["x"])
 
 
-@pytest.mark.repeats
 def test_a_deployment_of_an_earlier_release_is_not_resumed_but_another_starts_from_its_model(tmp_path, capsys):
     grid = grid_of(tmp_path, "rounds=100", "local.steps=4", speeds=SPEEDS)
     grid.clock.later(9.0, lambda: signal.raise_signal(signal.SIGTERM))
@@ -176,7 +166,6 @@ def started(grid):
 # ---- data of the nodes' own ------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_node_with_the_same_examples_of_its_own_gives_the_same_model(tmp_path):
     given = grid_of(tmp_path, *IMAGES, "strategy=scaffold_m")
     (tmp_path / "own").mkdir()
@@ -186,7 +175,6 @@ def test_a_node_with_the_same_examples_of_its_own_gives_the_same_model(tmp_path)
     assert max(float((one.model[name] - other.model[name]).abs().max()) for name in one.model) <= 1e-6
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("loader", "said"),
     [
@@ -205,7 +193,6 @@ def test_a_loader_that_does_not_load_is_said_in_one_line(tmp_path, loader, said)
     assert "\n" not in str(caught.value)
 
 
-@pytest.mark.repeats
 def test_a_node_with_data_of_its_own_may_not_claim_more_than_is_allowed(tmp_path):
     grid = grid_of(
         tmp_path, *IMAGES, "rounds=1", loader="support.own_data:examples", most_samples=1000, wait_seconds=1.0

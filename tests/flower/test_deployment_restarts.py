@@ -38,8 +38,6 @@ def tasks_of(grid):
     return [each for each in grid.pushed if each.metadata.message_type == TRAIN]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -63,7 +61,6 @@ def test_two_kills_leave_the_model_and_the_records_of_the_simulation(tmp_path, d
     assert not (tmp_path / "out/checkpoint").exists()
 
 
-@pytest.mark.repeats
 def test_nodes_without_a_number_are_the_same_clients_again_and_one_may_stay_away(tmp_path):
     grid = grid_of(tmp_path, *RARELY, "checkpoint.events=1", "rounds=6", speeds=(), wait_seconds=1.0)
     grid.add(30, 0.1)
@@ -77,7 +74,6 @@ def test_nodes_without_a_number_are_the_same_clients_again_and_one_may_stay_away
     assert events["outcome"][events["client"] == 1].tolist() == ["applied", "applied", "interrupted"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["missing", "damaged", "older", "newer"])
 def test_a_state_that_does_not_fit_is_dropped_and_reported(tmp_path, disks, loss):
     grid = grid_of(tmp_path, "strategy=scaffold", *RARELY, "rounds=8", speeds=SPEEDS)
@@ -108,7 +104,6 @@ def test_a_state_that_does_not_fit_is_dropped_and_reported(tmp_path, disks, loss
     assert (tmp_path / "out/run.log").read_text().count("has lost its state") == len(clients)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 @pytest.mark.parametrize("noise_by", ["server", "client"])
 def test_releases_after_the_checkpoint_count(tmp_path, noise_by, has_checkpoint):
@@ -126,7 +121,6 @@ def test_releases_after_the_checkpoint_count(tmp_path, noise_by, has_checkpoint)
     assert run.guarantee.epsilon == run.summary["metrics"]["epsilon"] == epsilon(releases, 0.5, 1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("noise_by", ["server", "client"])
 @pytest.mark.parametrize("limit", ["privacy.epsilon=30", "privacy.budget=31"])
 def test_a_restart_does_not_exceed_the_limit_of_epsilon(tmp_path, noise_by, limit):
@@ -149,7 +143,6 @@ def test_a_checkpoint_has_no_secret_and_unknown_releases_end_the_run(tmp_path):
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_the_examples_of_nodes_with_local_data_survive(tmp_path):
     settings = (*IMAGES, *RARELY, "rounds=3")
     grid = grid_of(tmp_path, *settings, speeds=SPEEDS, loader="support.own_data:examples", wait_seconds=1.0)

@@ -101,7 +101,6 @@ def spoilt(asked):
     return asked.metadata.message_type == TRAIN and asked.content["task"]["client"] == 1
 
 
-@pytest.mark.slow
 def test_malicious_results_are_rejected_counted_and_shown_and_change_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.simulation.state.LOGGED_WARNINGS", 1000)
     attacks = list(ATTACKS.values())
@@ -179,8 +178,6 @@ def test_a_node_is_the_client_that_its_key_is_registered_for(tmp_path):
     assert "client 1 is node 1002" in log
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("silent", [(DESCRIBE,), (TRAIN,), (DESCRIBE, TRAIN)], ids=" ".join)
 def test_nodes_that_do_not_answer_keep_no_others_out(tmp_path, silent):
     grid = grid_of(tmp_path, "rounds=null", "updates=9", "local.steps=10", speeds=(), ttl_seconds=20.0)
@@ -211,8 +208,6 @@ def test_what_is_expected_of_the_slowest_node_is_a_time():
     assert (speeds.expected(np.array([0, 1]), 10**6) > 0).all()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("lie", LIES)
 def test_a_node_cannot_gain_weight_by_what_it_says_of_itself(tmp_path, lie):
     values, said = LIES[lie]
@@ -314,7 +309,6 @@ def test_a_node_commits_the_newest_accepted_state_and_drops_what_was_not():
     assert set(records) == {CURRENT, STATE_CHANGES}
 
 
-@pytest.mark.repeats
 def test_a_node_that_has_lost_what_it_kept_is_shown_once(tmp_path):
     grid = grid_of(tmp_path, "strategy=scaffold", "rounds=5", "local.steps=4", speeds=(0.1, 0.1, 0.1))
     grid.clock.later(1.5, lambda: setattr(grid.nodes[1000], "state", RecordDict()))
@@ -323,8 +317,6 @@ def test_a_node_that_has_lost_what_it_kept_is_shown_once(tmp_path):
     assert log.count("has lost its state") == log.count("client 0 has lost its state") == 1
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("away", [False, True], ids=["always there", "away for a while"])
 def test_control_variates_at_the_nodes_sum_to_the_servers(tmp_path, away):
     # Late results are refused and one answer is malicious: neither may show in a node's control variate.

@@ -108,7 +108,6 @@ def test_a_supernode_polls_often_at_first_unless_polls_are_slow(poll: float, fir
     assert sleeps[-3:] == pytest.approx([3, 0.05, 0.3])
 
 
-@pytest.mark.slow
 def test_the_process_of_a_task_imports_no_server_and_no_tables() -> None:
     program = (
         "import sys; from fedsim.flower import internals; internals.skip_node_programs(); internals.flwr_clientapp; "

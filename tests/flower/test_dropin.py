@@ -96,7 +96,6 @@ def normalising() -> ClientApp:
     return app
 
 
-@pytest.mark.repeats
 def test_batch_normalisation_is_averaged_as_in_flower_and_never_extrapolated() -> None:
     def result(strategy) -> flowers.Result:
         with torch.random.fork_rng():
@@ -139,7 +138,6 @@ def test_shares_of_nodes_and_functions_for_metrics() -> None:
     assert {n: each["replies"] for n, each in result.evaluate_metrics_clientapp.items()} == {2: 2, 4: 2, 5: 2}
 
 
-@pytest.mark.repeats
 def test_each_round_is_evaluated_on_its_own_model_while_training_goes_on() -> None:
     grid = AppGrid(descending(), (1, 1, 9))
     result, run = grid.serve(FedAsync(rho=0, concurrency=3), 12, {"evaluate_fn": at_server}, cohort=1)
@@ -153,7 +151,6 @@ def test_each_round_is_evaluated_on_its_own_model_while_training_goes_on() -> No
     assert [each.content["config"]["server-round"] for _, each in grid.sent("evaluate", 102)] == [12]
 
 
-@pytest.mark.repeats
 def test_updates_that_wait_at_the_end_have_their_metrics() -> None:
     result, run = AppGrid(descending()).serve(FedBuff(buffer_size=4), 2)
     assert (run.summary["version"], list(result.train_metrics_clientapp)) == (1, [1, 2])
@@ -169,7 +166,6 @@ def test_work_rate_and_penalty_are_sent_under_their_keys(caplog) -> None:
     assert "local.steps" not in caplog.text
 
 
-@pytest.mark.slow
 def test_dylu_measures_the_speeds_first() -> None:
     grid = AppGrid(descending(), (10, 21, 44))
     grid.serve(DyLU(), 1, {"train_config": {"work": 9}}, epochs_key="work", fraction_evaluate=0)
@@ -190,7 +186,6 @@ def test_a_run_directory_is_written(tmp_path) -> None:
     assert not grid.pushed
 
 
-@pytest.mark.repeats
 def test_the_server_clips_and_adds_secret_noise() -> None:
     def model(**privacy) -> tuple[np.ndarray, fedsim.Run]:
         strategy = FedAvg(weighting="uniform")

@@ -45,7 +45,6 @@ def damaged(grid: AppGrid, damage, nodes: tuple[int, ...] = (102,)) -> AppGrid:
     return grid
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize("reason", DAMAGE)
 def test_a_bad_reply_is_rejected_and_the_others_count(reason: str, caplog) -> None:
     result, run = damaged(AppGrid(descending()), DAMAGE[reason]).serve(FedAvg(), 1)
@@ -64,7 +63,6 @@ def test_other_metrics_of_one_node_do_not_end_the_run() -> None:
                                                        "pair": pytest.approx([1, 20 / 30])}  # fmt: skip
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff, FedFix])
 def test_a_run_in_which_no_reply_is_valid_ends_with_the_reason(strategy) -> None:
     grid = AppGrid(descending(key="n"))
@@ -73,7 +71,6 @@ def test_a_run_in_which_no_reply_is_valid_ends_with_the_reason(strategy) -> None
     assert len(grid.sent()) < 20
 
 
-@pytest.mark.repeats
 def test_a_node_that_always_fails_pauses_and_uses_up_no_rounds(caplog) -> None:
     grid = AppGrid(descending(weights=(1, 1)), (5, 5, 0.01))  # the third node has no weight, and raises an error
     _, run = grid.serve(FedBuff(), 4, fraction_evaluate=0)
@@ -82,7 +79,6 @@ def test_a_node_that_always_fails_pauses_and_uses_up_no_rounds(caplog) -> None:
     assert "IndexError: list index out of range" in caplog.text
 
 
-@pytest.mark.repeats
 def test_a_repeated_reply_counts_once() -> None:
     grid = AppGrid(descending())
     expected, _ = AppGrid(descending()).serve(FedBuff())
@@ -90,7 +86,6 @@ def test_a_repeated_reply_counts_once() -> None:
     assert grid.serve(FedBuff())[0] == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_a_late_node_becomes_a_client(strategy) -> None:
     grid = AppGrid(descending(), (1, 1, 1, 1))
@@ -102,7 +97,6 @@ def test_a_late_node_becomes_a_client(strategy) -> None:
     assert list(result.train_metrics_clientapp) == list(range(1, 9))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "settings"), [(FedFix, {}), (lambda: AfaCs(max_steps=2), {"steps_key": "work"})])
 def test_a_strategy_that_needs_the_number_of_clients_takes_late_nodes_in_free_places(strategy, settings, caplog):
     def applied(spans: dict, **more) -> dict:
@@ -118,7 +112,6 @@ def test_a_strategy_that_needs_the_number_of_clients_takes_late_nodes_in_free_pl
     assert caplog.text.count("node 102 is not used") == 1
 
 
-@pytest.mark.repeats
 def test_a_round_does_not_wait_for_a_node_that_has_left() -> None:
     grid = AppGrid(descending(), (1, 1, 500))
     grid.spans = {102: (0, 3)}
@@ -136,7 +129,6 @@ def test_a_run_whose_nodes_have_all_left_ends() -> None:
         grid.serve(FedBuff(), 100, {"timeout": 20})
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedBuff, FedFix])
 def test_an_asynchronous_run_does_not_wait_for_a_silent_node(strategy) -> None:
     grid = AppGrid(descending(), (1, 1, math.inf))
@@ -145,7 +137,6 @@ def test_an_asynchronous_run_does_not_wait_for_a_silent_node(strategy) -> None:
     assert grid.now < 100  # the timeout is an hour
 
 
-@pytest.mark.repeats
 def test_a_late_reply_is_collected_and_not_used_and_its_node_works_again() -> None:
     grid = AppGrid(descending(), (1, 1, 7))
 
@@ -161,7 +152,6 @@ def test_a_late_reply_is_collected_and_not_used_and_its_node_works_again() -> No
     assert grid.sent(node=102)[1][0] >= 7
 
 
-@pytest.mark.repeats
 def test_a_straggler_gets_no_message_before_it_has_finished() -> None:
     grid = AppGrid(descending(), (1, 1, 5))
     _, run = grid.serve(FedAvg(round=Round(deadline=2)), 12, fraction_evaluate=0)

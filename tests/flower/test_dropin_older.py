@@ -80,7 +80,6 @@ ARGUMENTS = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("initial", [None, ndarrays_to_parameters(FIRST)])
 def test_fedavg_in_a_server_fn_equals_that_of_flower(initial) -> None:
     arguments, system = {**ARGUMENTS, "initial_parameters": initial}, {"faults": Faults(on_error="drop")}
@@ -115,7 +114,6 @@ def test_real_nodes_show_their_kind_of_client_and_lose_no_task() -> None:
     )
 
 
-@pytest.mark.slow
 def test_a_server_fn_runs_on_real_nodes() -> None:
     grid = AppGrid(clients(), (0.01,) * 3)
     server, app = served(as_strategy(FedBuff(), min_available_clients=3, evaluate_fn=ARGUMENTS["evaluate_fn"]))
@@ -125,7 +123,6 @@ def test_a_server_fn_runs_on_real_nodes() -> None:
     assert all("fitins.config" in message.content for _, message in grid.sent())
 
 
-@pytest.mark.slow
 def test_variances_in_a_list_get_no_server_step() -> None:
     server, app = served(as_strategy(FedAvg(server=fedsim.Adam(lr=10.0)), on_fit_config_fn=lambda _: {"rate": 1.0}))
     flower(app, clients())
@@ -170,7 +167,6 @@ class TrainsOnly(Client):
     evaluate = NumPyClient.evaluate
 
 
-@pytest.mark.slow
 def test_mistakes_in_a_server_fn_get_their_remedy(caplog) -> None:
     with pytest.raises(fedsim.ConfigError, match=r"as_strategy\(FedBuff\(\)\)"):
         flower(served(FedBuff())[1], clients())
@@ -186,7 +182,6 @@ class Idle(NumPyClient):
     def __init__(self, number, configs): ...
 
 
-@pytest.mark.slow
 def test_a_client_without_a_method_is_named() -> None:
     with pytest.raises(fedsim.ConfigError, match=r"^initial_parameters: must be given, get_parameters of node"):
         flower(served(as_strategy(FedAvg()))[1], clients(kind=Idle))

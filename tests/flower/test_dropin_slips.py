@@ -15,7 +15,6 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("train", "evaluate"), [(3, 1), (1, 3)])
 def test_the_fewest_nodes_of_a_round_are_those_of_flower(train: int, evaluate: int) -> None:
     settings = {"fraction_train": 0.1, "fraction_evaluate": 0.1, "min_train_nodes": train}
@@ -55,7 +54,6 @@ def test_a_client_that_cannot_evaluate_gets_the_remedy() -> None:
         flower(starting(lambda: as_strategy(FedBuff())), client)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["loss", "test_acc"])
 def test_the_last_line_has_the_metric_of_evaluate_fn(name: str) -> None:
     server = starting(lambda: as_strategy(FedBuff()), evaluate_fn=lambda number, model: MetricRecord({name: 0.25}))

@@ -43,7 +43,6 @@ class StopAt:
         return number == self.last
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("last", "share"), [(2, 1.0), (2, 0.0), (4, 1.0), (9, 1.0)])
 def test_fedavg_stops_like_a_shorter_run_of_flowers(last: int, share: float) -> None:
     seconds = 0.03, 0.01, 0.2
@@ -72,7 +71,6 @@ METHODS = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("every", [1, 2])
 def test_a_slow_evaluation_delays_the_answer_and_not_the_training(name: str, every: int) -> None:

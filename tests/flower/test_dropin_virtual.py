@@ -74,8 +74,6 @@ METHODS = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_the_run_equals_a_simulation_of_the_strategy(name: str) -> None:
     make, settings = METHODS[name]
@@ -111,7 +109,6 @@ def test_a_seed_of_zero_is_not_unset() -> None:
     assert chosen(0, 1) == chosen(0, 2) != chosen(1, 2)
 
 
-@pytest.mark.slow
 def test_unreliable_devices_give_the_same_bits_again() -> None:
     def run(seed: int) -> fedsim.Run:
         system = {"availability": Markov(), "faults": Faults(dropout=0.2), "compute": LognormalCompute(mean=100.0)}
@@ -146,7 +143,6 @@ def test_a_refusal_is_an_error_of_the_configuration() -> None:
         flower(starting(lambda: as_strategy(Scaffold())))
 
 
-@pytest.mark.slow
 def test_apps_that_evaluate_only_at_the_clients_are_compared_by_that_metric(tmp_path, capsys) -> None:
     for name, strategy in (("theirs", FlowersFedAvg), ("ours", lambda: as_strategy(FedBuff()))):
         assert "client_acc 3," in flower(starting(strategy), out=tmp_path / name).describe()
@@ -154,7 +150,6 @@ def test_apps_that_evaluate_only_at_the_clients_are_compared_by_that_metric(tmp_
     assert "client_acc" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_example_in_the_manual_shows_that_fedbuff_is_faster(capsys) -> None:
     code = manual.snippet_with("for buffered in", "docs/how-to/flower-apps.md").text
     exec(compile(code, "flower-apps", "exec"), {"__name__": "docs"})

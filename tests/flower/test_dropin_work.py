@@ -32,7 +32,6 @@ CLIENTS = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CLIENTS)
 def test_a_simulation_charges_the_epochs_that_a_client_has_read(name: str, caplog) -> None:
     read, run_config, epochs, warning = CLIENTS[name]
@@ -62,7 +61,6 @@ def test_epochs_under_another_key_of_the_message_are_charged(caplog) -> None:
     assert 'in place of message.content["config"]["epochs"]' in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("costs", [{}, {"epochs": 2, "batch_size": 1}])
 def test_default_costs_that_the_app_contradicts_are_named(costs, caplog) -> None:
     server = starting(lambda: as_strategy(FedAvg(), fraction_evaluate=0), 1)
@@ -80,7 +78,6 @@ def test_an_unread_rate_is_named(caplog) -> None:
     assert "does not read the 'lr' that is sent" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", ["work", "unread"])
 def test_a_deployment_warns_if_times_do_not_follow_the_work(key: str, caplog) -> None:
     grid = AppGrid(descending(), (0.05, 0.1, 0.25))

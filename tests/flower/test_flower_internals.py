@@ -118,7 +118,6 @@ def test_no_server_starts_without_the_guard(program: str, change: str, undone, m
     assert f"pip install 'flwr=={internals.TESTED}.*'" in line
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", internals.REPLY_HANDLERS)
 def test_no_superlink_starts_without_the_filter_of_replies(name: str, undone, monkeypatch) -> None:
     router = import_module("flwr.superlink.routers.fleet.router")
@@ -206,7 +205,6 @@ print(*[main(words.split()) for words in sys.argv[1:]])
 """
 
 
-@pytest.mark.slow
 def test_without_the_grpc_modules_of_flower_the_simulator_works_and_no_server_starts(tmp_path: Path) -> None:
     servers = ["superlink --insecure --host 127.0.0.1", "supernode --insecure --host 127.0.0.1", "deploy --local 1"]
     words = [sys.executable, "-c", WITHOUT_GRPC, "run problem=quadratic rounds=1", "list strategy", *servers]

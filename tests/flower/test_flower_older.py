@@ -69,7 +69,6 @@ def served(rounds=3, timeout=None, **components):
     return ServerApp(server_fn=server_fn)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("initial", [None, GIVEN])  # None takes a client's
 def test_an_app_with_a_server_fn_runs(initial):
     run = flower(
@@ -89,7 +88,6 @@ def test_an_app_with_a_server_fn_runs(initial):
     assert (trained.down_bytes == 4 * 6 + 8 * 2).all()
 
 
-@pytest.mark.repeats
 def test_its_round_timeout_counts_in_virtual_time():
     devices = {"compute": Given(1.0, 1.0, 1.0, 1.0, 50.0)}
     run = flower(served(timeout=10.0, rounds=1), clients(), clients=CLIENTS, system=devices)
@@ -116,7 +114,6 @@ class Own(Server):
         return *self.strategy.aggregate_fit(server_round, *replies), replies
 
 
-@pytest.mark.repeats
 def test_a_subclass_of_the_server_gives_the_run_of_flowers_own():
     own = Own(client_manager=SimpleClientManager(), strategy=fedavg(initial_parameters=GIVEN))
     system = {"compute": Given(1.0, 1.0, 1.0, 1.0, 50.0)}
@@ -141,7 +138,6 @@ def secure(rounds=2, timeout=None):
     return app
 
 
-@pytest.mark.slow
 def test_secure_aggregation_finds_the_mean_and_is_charged_for_masked_models():
     run = flower(secure(), clients(secaggplus_mod), clients=CLIENTS, costs={"batch_size": 10})
     np.testing.assert_allclose(run.model["1"].numpy(), FIRST[1] + 2 * STEP, atol=1e-3)  # quantised to 16 / 2**22
@@ -156,7 +152,6 @@ def test_secure_aggregation_finds_the_mean_and_is_charged_for_masked_models():
     ]
 
 
-@pytest.mark.repeats
 def test_secure_aggregation_does_without_a_client_that_is_too_slow():
     devices = {"compute": Given(1.0, 1.0, 1.0, 1.0, 500.0)}
     run = flower(secure(rounds=1, timeout=100.0), clients(secaggplus_mod), clients=CLIENTS, system=devices)

@@ -32,8 +32,6 @@ def averaging(rounds=5):
     return starting(lambda: FedAvg(fraction_evaluate=0.5), rounds, evaluate_fn=lambda n, x: MetricRecord({"n": n}))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("limit", "stopped", "version"), [(2, "rounds", 2), (5, "app", 5), (6, "app", 5)])
 def test_the_limit_of_rounds_ends_a_run_before_one_more_is_begun(limit, stopped, version):
     run = flower(averaging(), stop=fedsim.Stop(rounds=limit))
@@ -43,7 +41,6 @@ def test_the_limit_of_rounds_ends_a_run_before_one_more_is_begun(limit, stopped,
     torch.testing.assert_close(run.model["x"], torch.full((4,), float(version), dtype=torch.float64))
 
 
-@pytest.mark.repeats
 def test_the_limit_of_time_ends_a_server_app_that_catches_everything():
     def main(grid):
         while True:
@@ -55,7 +52,6 @@ def test_the_limit_of_time_ends_a_server_app_that_catches_everything():
     assert run.events.outcome.tolist() == ["applied"] * 10 + ["pending"]
 
 
-@pytest.mark.repeats
 def test_a_row_of_metrics_stands_where_its_model_was_made_and_holds_all_that_is_reported_of_it():
     run = flower(averaging(2), system={"compute": Given(1.0, 2.0, 4.0, 3.0)}, costs={"evaluate_cost": 1.0})
     table = run.metrics
@@ -71,7 +67,6 @@ def test_a_row_of_metrics_stands_where_its_model_was_made_and_holds_all_that_is_
     assert table.samples.tolist() == [0, 128, 256]
 
 
-@pytest.mark.repeats
 def test_only_results_of_training_are_updates():
     run = flower(starting(FedAvg, 3))
     assert (run.summary["updates"], run.summary["outcomes"]) == (12, {"answered": 12, "applied": 12})
@@ -88,7 +83,6 @@ def test_queries_and_exchanges_of_keys_are_no_updates():
     assert (run.summary["updates"], run.summary["outcomes"], run.summary["up_bytes"]) == (0, {"answered": 2}, 2)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("evaluated", [0.0, 1.0])
 def test_earlier_runs_with_evaluations_are_marked(evaluated):
     run = flower(starting(lambda: FedAvg(fraction_evaluate=evaluated), 1))
@@ -116,8 +110,6 @@ class HandsOn(FedAvg):
         return super().start(*args, **settings)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [OwnStart, HandsOn])
 def test_a_strategy_with_a_start_of_its_own_is_seen_like_others(kind):
     def reported(strategy, **more):
@@ -145,13 +137,11 @@ def test_a_loop_of_its_own_that_aggregates_by_a_strategy_leaves_the_last_model()
     np.testing.assert_array_equal(run.metrics.train_loss, [np.nan, 1.5, 1.5, 1.5])
 
 
-@pytest.mark.repeats
 def test_rows_come_every_so_many_models_and_at_the_end():
     assert flower(averaging(5), eval_every=3).metrics.version.tolist() == [0, 3, 5]
     assert flower(averaging(5), eval_every=0).metrics.empty
 
 
-@pytest.mark.repeats
 def test_lists_and_names_of_columns_among_metrics_stay_apart():
     metrics = {"time": 3.0, "per_class": [0.25, 0.5]}
     main = starting(lambda: FedAvg(fraction_evaluate=0.0), 1, evaluate_fn=lambda n, x: MetricRecord(metrics))
@@ -187,7 +177,6 @@ def test_a_model_of_several_dtypes_is_kept_as_it_is():
         assert run.model[name].numpy().dtype == value.dtype
 
 
-@pytest.mark.repeats
 def test_the_table_of_clients_says_what_they_reported():
     run = flower(starting(lambda: FedAvg(fraction_evaluate=0.0, fraction_train=0.5), 1))
     assert sorted(run.clients.samples) == [0, 0, 32, 32]
@@ -201,7 +190,6 @@ def test_models_that_are_no_numbers_any_more_are_told_of(caplog):
     assert "non-finite values at 1 s" in caplog.text
 
 
-@pytest.mark.repeats
 def test_an_app_without_arrays_leaves_an_empty_model(tmp_path):
     run = flower(lambda grid: time.sleep(3), out=tmp_path / "run")
     assert (run.model, run.summary["time"], run.summary["version"]) == ({}, 3.0, 0)
@@ -225,7 +213,6 @@ def test_a_signal_ends_the_server_app_where_it_waits(tmp_path):
         flower(main, answering(work=work), out=tmp_path / "run")
 
 
-@pytest.mark.repeats
 def test_a_signal_ends_a_server_app_that_waits_for_ever(tmp_path):
     seen = []
 
@@ -252,7 +239,6 @@ RULES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 def test_each_way_to_average_finds_what_all_clients_agree_on(name):
     strategy = starting(lambda: getattr(flowers, name)(**WITHOUT_EVALUATION, **RULES[name]), 3)

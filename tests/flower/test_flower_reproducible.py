@@ -64,7 +64,6 @@ def elsewhere():
     return json.loads(told.stdout.splitlines()[-1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_run_is_the_same_again_and_in_another_process(name, elsewhere):
     random.seed(time.time())
@@ -76,17 +75,14 @@ def test_a_run_is_the_same_again_and_in_another_process(name, elsewhere):
     assert len(set(here["x0"])) == 5  # it moves at all
 
 
-@pytest.mark.repeats
 def test_another_seed_makes_another_run():
     assert run_of("FedAvg").manifest["model_sha256"] != run_of("FedAvg", seed=4).manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_strategies_make_models_of_their_own():
     assert len({hashes(name)["model_sha256"] for name in STRATEGIES}) == len(STRATEGIES)
 
 
-@pytest.mark.repeats
 def test_what_clients_draw_does_not_move_what_the_server_draws():
     def drawn(count):
         seen = []
@@ -108,7 +104,6 @@ def test_what_clients_draw_does_not_move_what_the_server_draws():
     assert len(set(drawn(0))) == 3
 
 
-@pytest.mark.repeats
 def test_every_task_of_a_client_draws_anew_whoever_else_is_asked():
     seen = {}
 
@@ -145,7 +140,6 @@ def breaking(message, context):
     raise ValueError("here")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("work", [None, breaking])
 def test_the_process_is_left_as_it_was(work):
     kept = []

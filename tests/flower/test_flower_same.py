@@ -97,7 +97,6 @@ def test_rows_of_metrics_stand_at_the_same_times_and_bytes(fedavg_runs):
     assert own.equals(flowers)
 
 
-@pytest.mark.repeats
 def test_lost_clients_are_left_out_alike():
     lossy = {"faults": Faults(dropout=0.4, when="any", detect=0.5)}
     own, flowers = ours(FedAvg(fedsim.LocalSGD(**LOCAL)), **lossy), theirs(everybody(FlowersFedAvg), **lossy)
@@ -110,7 +109,6 @@ SETTINGS = {"lr": 0.05, "tau": 1e-3}
 THEIR_SETTINGS = {"eta": 0.05, "tau": 1e-3}
 
 
-@pytest.mark.repeats
 def test_flowers_fedadam_is_ours_where_neither_moment_is_kept():
     own = ours(FedAvg(fedsim.LocalSGD(**LOCAL), server=fedsim.Adam(beta1=0.0, beta2=0.0, **SETTINGS)))
     flowers = theirs(everybody(FlowersFedAdam, beta_1=0.0, beta_2=0.0, **THEIR_SETTINGS))
@@ -131,7 +129,6 @@ class AsFlowersAdam(fedsim.Adam):
         return super().__call__(step)
 
 
-@pytest.mark.repeats
 def test_flowers_fedadam_differs_from_ours_in_its_first_v_and_its_bias_correction_alone():
     settings = {"beta1": 0.9, "beta2": 0.99, **SETTINGS}
     flowers = theirs(everybody(FlowersFedAdam, beta_1=0.9, beta_2=0.99, **THEIR_SETTINGS))

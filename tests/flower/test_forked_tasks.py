@@ -18,7 +18,6 @@ print(sys.argv[1], was_imported, os.getpid(), numpy.random.rand(), flush=True)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems start new processes")
 def test_each_task_runs_once_with_its_own_random_numbers_also_after_the_template_is_killed(tmp_path: Path) -> None:
     def task(name: str) -> list[str]:

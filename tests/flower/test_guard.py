@@ -98,7 +98,6 @@ def looks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     return request.param
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_process_of_this_user_is_known(way: str, looks: str) -> None:
     with connected(*WAYS[way]) as (there, here):
@@ -160,7 +159,6 @@ def test_nodes_reach_what_is_theirs(path: str) -> None:
     assert asked(path) == "passed"
 
 
-@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     "path",
     [

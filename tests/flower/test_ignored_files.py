@@ -50,7 +50,6 @@ def app(tmp_path, monkeypatch):
     return folder
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(8))
 def test_random_rules_at_all_levels(app, seed):
     draw, compared = random.Random(seed), 0
@@ -66,7 +65,6 @@ def test_random_rules_at_all_levels(app, seed):
             compared += 1
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("rule", ["app/", "/src", "*", "src/**", "src\napp\n*"])
 def test_only_the_rules_that_ignore_the_folder_itself_do_not_count(app, rule):
     Path(".gitignore").write_text("*.json\n")

@@ -56,7 +56,6 @@ def sent(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["--local 2", ""])
 def test_a_resume_sends_new_files_only_if_allowed(sent, flags, caplog):
     first = {"a.py", "b.py"}
@@ -70,7 +69,6 @@ def test_a_resume_sends_new_files_only_if_allowed(sent, flags, caplog):
     assert "b.py: deleted or excluded" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_run_without_a_list_gets_one_and_no_signature_by_trust(sent, capsys):
     first, _ = sent(f"{DEPLOY} --app app")
     launch = read_start(Path("out"), False)[0].launch
@@ -84,7 +82,6 @@ def test_a_run_without_a_list_gets_one_and_no_signature_by_trust(sent, capsys):
     assert "was deployed by another user" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_long_list_is_whole_and_links_stay_behind(sent):
     for number in range(200):
         Path(f"app/a_module_with_the_number_{number}.py").touch()
@@ -94,7 +91,6 @@ def test_a_long_list_is_whole_and_links_stay_behind(sent):
     assert bundled == printed == {path.name for path in Path("app").glob("*.py")}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "place"), [("", f"{NAMED_CODE}/"), ("--app .", "")])
 def test_ignored_modules_stay_behind_although_named_code_imports_them(sent, flags, place, caplog):
     Path("listed_rule.py").write_text("from fedsim import LocalSGD\ndef unused():\n    import login, login2, alias\n")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 import torch
 from support.grids import deployed, grid_of
 
@@ -10,7 +9,6 @@ from fedsim.flower.node import learner
 from fedsim.training.determinism import Determinism
 
 
-@pytest.mark.slow
 def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
@@ -42,7 +40,6 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     assert asked == {("cuda", True, False), ("cuda:1", True, False)}
 
 
-@pytest.mark.slow
 def test_all_nodes_leave_the_strict_mode_after_one_has(tmp_path, monkeypatch):
     seen = []
 

@@ -31,7 +31,6 @@ def described(tmp_path, settings, server):
     return app(Message(RecordDict(records), 1, DESCRIBE), Context(1, 1, {}, RecordDict(), run_config)).content
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "server", "steps"),
     [
@@ -57,7 +56,6 @@ def of_release(version):
     return change
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(
     ("settings", "change", "is_rejected"),
     [

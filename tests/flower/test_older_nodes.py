@@ -45,7 +45,6 @@ def assert_as_today(tmp_path, make_grid, *releases):
     return runs
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("release", OLDER)
 def test_each_new_setting_of_a_released_choice_is_declared(release):
     assert (RELEASES / release / CODE).exists()
@@ -86,10 +85,8 @@ def test_a_users_class_keeps_a_setting_whose_default_is_another(name, monkeypatc
     assert DeploymentConfig.parse(first).run_config() == first
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("older nodes")
 class TestRealCode:
-    @pytest.mark.long
     def test_sites_train_as_todays(self, tmp_path):
         cases = ["strategy=scaffold", "compression=topk", "group=mine"], ["strategy=fedbuff", "schedule=step"]
         for release in OLDER:

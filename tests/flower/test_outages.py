@@ -30,8 +30,6 @@ def node_states(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSIM_NODE_STATE", str(tmp_path / "states"))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("method", ["strategy=scaffold_m", "compression=topk", "round.deadline=9", "strategy=fedadmm"])
 @pytest.mark.parametrize("how", ["node", "file"])
 @pytest.mark.parametrize(("sites", "start"), [((2,), 8.5), ((0,), 8.5), ((1, 2), 5.5)])
@@ -53,8 +51,6 @@ def test_with_all_sites_required_an_outage_leaves_the_model_as_it_is(tmp_path, c
     assert f"client {sites[-1]} absent for" in run.describe()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff", "fedcompass", "fedfix", "afa_cd"])
 def test_a_run_goes_on_as_soon_as_enough_sites_are_back(tmp_path, strategy):
     grid = grid_of(
@@ -74,7 +70,6 @@ def test_a_run_goes_on_as_soon_as_enough_sites_are_back(tmp_path, strategy):
     assert run.clients.applied[1] > 5 > run.clients.applied[2]
 
 
-@pytest.mark.repeats
 def test_after_a_long_outage_the_run_is_saved_and_resumes_to_the_same_model(tmp_path):
     words = "strategy=scaffold", "rounds=4", "local.steps=2"
     grid = sites_grid(tmp_path / "broken", *words, min_sites=3, outage_seconds=30.0)
@@ -87,7 +82,6 @@ def test_after_a_long_outage_the_run_is_saved_and_resumes_to_the_same_model(tmp_
     assert [(each["updates"], each["absences"]) for each in run.summary["sites"]] == [(4, 0), (4, 1), (4, 0)]
 
 
-@pytest.mark.repeats
 def test_a_resumed_run_keeps_the_absences_of_its_sites(tmp_path):
     grid = grid_of(tmp_path, "rounds=6", "local.steps=2", speeds=(1, 1, 1), min_sites=3, outage_seconds=30.0)
     away(grid, [0], 2.5, 12.5)
@@ -100,7 +94,6 @@ def test_a_resumed_run_keeps_the_absences_of_its_sites(tmp_path):
     assert [each["absent_seconds"] for each in records] == pytest.approx([10, 30, 0], abs=0.5)
 
 
-@pytest.mark.repeats
 def test_a_checkpoint_with_the_node_records_of_0_7_resumes(tmp_path, monkeypatch):
     def as_in_0_7(node):
         names = "id", "client", "next_steps", "accepted", "undecided", "state_changes", "with_state", "reset_at"
@@ -115,7 +108,6 @@ def test_a_checkpoint_with_the_node_records_of_0_7_resumes(tmp_path, monkeypatch
     assert deployed(grid).clients.applied.tolist() == [2, 2, 2]
 
 
-@pytest.mark.repeats
 def test_a_resume_may_require_fewer_sites(tmp_path, monkeypatch, capsys):
     grid = sites_grid(tmp_path, "rounds=4", "local.steps=2", min_sites=3)
     grid.run_config = replace(DeploymentConfig.parse(grid.run_config), launch={"nodes": 3, "app": None}).run_config()
@@ -159,7 +151,6 @@ def test_the_progress_says_for_which_sites_the_run_waits(tmp_path, monkeypatch, 
         printed = printed.partition(line)[2]
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("key", "config", "site"),
     [
@@ -186,7 +177,6 @@ def test_a_run_does_not_start_without_the_required_sites(tmp_path):
     assert deployed(grid).clients.applied.tolist() == [2, 2, 2]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("how", "back"), [("node", 50), ("file", 50), ("file", 600)])
 def test_the_final_evaluation_waits_for_the_required_sites(tmp_path, how, back):
     words = "rounds=1", "local.steps=1", "problem.client_test=0.3"
@@ -199,7 +189,6 @@ def test_the_final_evaluation_waits_for_the_required_sites(tmp_path, how, back):
     assert deployed(grid).summary["metrics"]["evaluated_sites"] == 3
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("more", ["cohort=3", "cohort=1"])
 def test_by_default_a_nightly_export_of_all_files_costs_no_round(tmp_path, more):
     grid = sites_grid(tmp_path, "rounds=5", "local.steps=1", more, wait_seconds=300.0)
@@ -209,7 +198,6 @@ def test_by_default_a_nightly_export_of_all_files_costs_no_round(tmp_path, more)
     assert grid.clock() > 200
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("sites", "required"), [({0, 1, 2}, 1), ({1}, 3)])
 def test_tasks_that_keep_failing_stop_the_run_with_a_checkpoint(tmp_path, sites, required):
     grid = grid_of(tmp_path, "rounds=3", min_sites=required)
@@ -229,7 +217,6 @@ def test_a_selection_that_only_chooses_a_failing_site_does_not_run_forever(tmp_p
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_a_repeated_task_costs_private_steps(tmp_path):
     words = "privacy=examples", "privacy.noise_multiplier=1", "rounds=3", "local.steps=2", "local.batch_size=10"
     grid = sites_grid(tmp_path, *words, min_sites=3, **PATIENT)
@@ -239,7 +226,6 @@ def test_a_repeated_task_costs_private_steps(tmp_path):
     assert run.clients.private_steps.tolist() == [6, 8, 6]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_repeated_tasks_do_not_exceed_the_epsilon_of_noise_at_the_clients(tmp_path, is_resumed):
     words = "privacy=gaussian", "privacy.noise_by=client", "privacy.epsilon=5", "strategy.weighting=uniform"

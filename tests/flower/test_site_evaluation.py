@@ -31,7 +31,6 @@ def accuracies(run, tests):
     return [(run.predict(rows).prediction == rows.label).mean() for rows in tests.values()]
 
 
-@pytest.mark.repeats
 def test_sites_measure_their_test_parts_and_one_without_has_no_number(tmp_path, caplog):
     grid, replies = sites_grid(tmp_path, "rounds=3", "client_eval_every=2"), {}
     tests = with_test_parts(grid, [0, 2])
@@ -69,8 +68,6 @@ def test_sites_measure_the_entries_of_a_mapping_and_the_chosen_positive_class(tm
     np.testing.assert_allclose(run.clients.recall, recalls)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [(), ("client_eval_every=1",), ("problem.client_test=0.2", "data.time=u")])
 def test_without_held_out_examples_there_is_no_number(tmp_path, settings):
     run = deployed(sites_grid(tmp_path, *settings))
@@ -97,7 +94,6 @@ def test_no_row_changes_its_part_when_a_file_grows(tmp_path, monkeypatch):
     assert len(set().union(*seen[1])) == sum(sizes) == 1000
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -121,7 +117,6 @@ def test_each_row_gets_the_replies_about_its_model(tmp_path, settings):
     assert replies.groupby("time").size().tolist() == rows.evaluated_sites.tolist()
 
 
-@pytest.mark.slow
 def test_personal_models_are_evaluated_at_their_nodes(tmp_path):
     runs = []
     for name, settings in ("all", ["local.keep_model=true"]), ("alone", []):
@@ -134,8 +129,6 @@ def test_personal_models_are_evaluated_at_their_nodes(tmp_path):
     assert runs[0].personal_loss[0] == pytest.approx(runs[1].loss[0]) != runs[0].loss[0]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["old node", "text", "negative count", "silence"])
 def test_a_site_without_a_valid_reply_has_no_number(tmp_path, caplog, fault):
     grid = sites_grid(tmp_path, "problem.client_test=0.3", ttl_seconds=20.0)
@@ -154,7 +147,6 @@ def test_a_site_without_a_valid_reply_has_no_number(tmp_path, caplog, fault):
     assert "client 1 is not evaluated" in caplog.text or "client 1 has not evaluated" in caplog.text
 
 
-@pytest.mark.slow
 def test_numbers_of_the_servers_rows_are_deleted_when_a_node_brings_its_own(tmp_path):
     grid = sites_grid(tmp_path, "problem.client_test=0.2", "client_eval_every=1", "rounds=8", node_data="")
     tests = with_test_parts(grid, [2])
@@ -167,7 +159,6 @@ def test_numbers_of_the_servers_rows_are_deleted_when_a_node_brings_its_own(tmp_
     assert [run.clients.accuracy[2]] == pytest.approx(accuracies(run, tests))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("round", [2, 4])
 def test_a_resumed_run_evaluates_at_the_sites(tmp_path, round):
     grid = sites_grid(tmp_path, "client_eval_every=2", "rounds=4", "checkpoint.events=1")
@@ -179,7 +170,6 @@ def test_a_resumed_run_evaluates_at_the_sites(tmp_path, round):
     assert run.clients.accuracy.tolist() == pytest.approx(accuracies(run, tests))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["gaussian", "examples"])
 def test_the_guarantee_names_the_metrics_of_sites(tmp_path, privacy):
     grid = sites_grid(tmp_path, f"privacy={privacy}", "strategy.weighting=uniform", "client_eval_every=1")
@@ -187,7 +177,6 @@ def test_the_guarantee_names_the_metrics_of_sites(tmp_path, privacy):
     assert "the metrics of clients" in deployed(grid).guarantee.not_covered
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lazy", ["false", "true"])
 def test_equal_images_are_held_out_one_by_one(tmp_path, lazy):
     for number in range(60):
@@ -200,7 +189,6 @@ def test_equal_images_are_held_out_one_by_one(tmp_path, lazy):
     assert (clients.samples + clients.test_samples == 60).all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stopped_in", [None, 2, 3])
 def test_the_wait_for_slow_evaluations_takes_no_time_and_can_be_stopped(tmp_path, stopped_in):
     grid = sites_grid(tmp_path, "client_eval_every=2", "rounds=3", "checkpoint.events=1")
@@ -226,13 +214,11 @@ def arrays(node):
     return fedsim.Dataset.from_arrays(*(x for each in parts for x in (each[["u", "v"]].to_numpy(), list(each.label))))
 
 
-@pytest.mark.slow
 def test_a_loaders_test_set_is_the_sites_test_part(tmp_path):
     run = deployed(sites_grid(tmp_path, "problem.client_test=0.2", node_data="", loader=f"{__name__}:arrays"))
     assert (tuple(run.clients.samples), set(run.clients.test_samples)) == (ROWS, {11})
 
 
-@pytest.mark.slow
 def test_errors_of_a_regression_have_the_unit_of_the_targets(tmp_path):
     grid = sites_grid(
         tmp_path,
@@ -249,7 +235,6 @@ def test_errors_of_a_regression_have_the_unit_of_the_targets(tmp_path):
     assert run.clients.mean_absolute_error.tolist() == pytest.approx(errors, rel=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_own_data", [True, False])
 def test_earlier_deployments_on_the_nodes_data_are_marked(tmp_path, has_own_data):
     settings = {} if has_own_data else {"node_data": ""}

@@ -47,7 +47,6 @@ def test_a_checkpoint_of_0_6_keeps_its_best_model_if_all_sites_have_scored_it(si
     assert best_of([("0", 9), ("012", 5)], best) == expected
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_early_stopping_begins_again_when_a_hard_site_joins(tmp_path, is_resumed):
     words = "rounds=60", "patience=6", "problem.monitor=personal", "problem.client_validation=0.3"
@@ -66,7 +65,6 @@ def test_early_stopping_begins_again_when_a_hard_site_joins(tmp_path, is_resumed
     assert (run.summary["best"]["round"], run.summary["round"]) == (best, best + 6)
 
 
-@pytest.mark.repeats
 def test_the_mean_of_the_sites_comes_first_and_names_them(tmp_path):
     grid = sites_grid(tmp_path, *TESTED, "rounds=5")
     grid.clock.later(3.5, lambda: grid.remove(1001))
@@ -81,7 +79,6 @@ def test_the_mean_of_the_sites_comes_first_and_names_them(tmp_path):
     assert "valid only if no site trains on these rows" in " ".join(report.verdict)
 
 
-@pytest.mark.repeats
 def test_sites_that_do_not_evaluate_get_one_warning(tmp_path, caplog):
     run = deployed(sites_grid(tmp_path, "local.steps=1"))
     assert caplog.text.count("add problem.client_test=0.2") == 1
@@ -89,7 +86,6 @@ def test_sites_that_do_not_evaluate_get_one_warning(tmp_path, caplog):
     assert "no site trains on these rows" in make_report([run]).warnings[0]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("before", "after", "reason"),
     [

@@ -60,7 +60,6 @@ def seconds_of_waiting(grid):
     return waits[-1] - began
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("strategy", "required", "then"),
     [
@@ -86,7 +85,6 @@ def test_a_start_waits_for_a_site_that_trains_an_earlier_task(tmp_path, caplog, 
     assert not list((tmp_path / "open_tasks").iterdir())
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("ttl", [200, 3600, 50_000])
 def test_the_wait_ends_when_the_earlier_task_expires(tmp_path, ttl):
     grid = federation(tmp_path, seconds=10**6)
@@ -95,7 +93,6 @@ def test_the_wait_ends_when_the_earlier_task_expires(tmp_path, ttl):
     assert seconds_of_waiting(grid) == pytest.approx(3600 - 1000, abs=100)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("site", ["hangs without a task", "disconnects", "has a task of yesterday"])
 def test_other_missing_sites_get_only_the_usual_time(tmp_path, monkeypatch, caplog, site):
     grid = federation(tmp_path)

@@ -78,7 +78,6 @@ def durations(run, client: int) -> list[float]:
     return (tasks["arrived"] - tasks["dispatched"]).tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["train", "evaluate"])
 def test_fast_nodes_go_on_and_the_slow_reply_counts_when_it_is_complete(kind: str, uploads: Uploads) -> None:
     uploads.slow_down(grid := AppGrid(descending()), 102, kind, 4)
@@ -92,7 +91,6 @@ def test_fast_nodes_go_on_and_the_slow_reply_counts_when_it_is_complete(kind: st
         )
 
 
-@pytest.mark.repeats
 def test_deadlines_and_the_end_of_the_run_do_not_wait_for_an_upload(uploads: Uploads) -> None:
     uploads.slow_down(grid := AppGrid(descending()), 102, "train", 1000)
     _, run = grid.serve(FedAvg(round=Round(deadline=2)), 2, fraction_evaluate=0)
@@ -100,7 +98,6 @@ def test_deadlines_and_the_end_of_the_run_do_not_wait_for_an_upload(uploads: Upl
     assert grid.now < 2 * 2 + 0.5
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("leaves", "outcome"), [(3, "interrupted"), (math.inf, "dropped")])
 def test_an_upload_that_never_ends_loses_its_task(leaves: float, outcome: str, uploads: Uploads) -> None:
     uploads.slow_down(grid := AppGrid(descending()), 102, "train", math.inf)
@@ -111,7 +108,6 @@ def test_an_upload_that_never_ends_loses_its_task(leaves: float, outcome: str, u
     assert grid.now == pytest.approx(min(leaves, 5), abs=0.5)
 
 
-@pytest.mark.slow
 def test_a_deployment_goes_on_during_an_upload(tmp_path, uploads: Uploads) -> None:
     grid = grid_of(tmp_path, "strategy=fedbuff", "rounds=4", "local.steps=5", speeds=(0.1, 0.1, 0.1))
     uploads.slow_down(grid, 1002, TRAIN, 1.5)
@@ -120,7 +116,6 @@ def test_a_deployment_goes_on_during_an_upload(tmp_path, uploads: Uploads) -> No
     assert durations(run, 2)[0] == pytest.approx(0.5 + 1.5, abs=0.3)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("dies", "outcome"), [(True, "interrupted"), (False, "dropped")])
 def test_a_deployment_gives_up_an_upload_that_never_ends(dies: bool, outcome: str, tmp_path, uploads: Uploads) -> None:
     grid = grid_of(tmp_path, "rounds=1", "local.steps=5", speeds=(0.1, 0.1, 0.1), ttl_seconds=3)

@@ -31,7 +31,6 @@ def moments(run):
 # ---- time ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_a_message_takes_download_steps_and_upload():
     def main(grid):
         grid.send_and_receive(messages=[to(0), to(1, kind="evaluate"), to(2, kind="query")])
@@ -87,7 +86,6 @@ def test_without_local_steps_clients_must_report_their_examples():
         flower(lambda grid: grid.send_and_receive(messages=[to(0)]), client)
 
 
-@pytest.mark.repeats
 def test_replies_come_in_order_of_arrival():
     seen = []
 
@@ -124,7 +122,6 @@ def test_a_reply_that_comes_just_at_the_end_of_the_wait_is_there():
     assert seen == [0]
 
 
-@pytest.mark.repeats
 def test_an_asynchronous_server_gets_replies_as_they_arrive_and_sends_more():
     seen = []
 
@@ -170,8 +167,6 @@ def test_polling_without_a_wait_moves_time_to_the_next_event():
     assert seen == [(0, 1e3), (1, 3e4)]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("pause", [0.001, 1.0])
 def test_polling_goes_on_as_long_as_something_may_come(pause):
     """More polls than clients, before the reply, after it, and before the next message."""
@@ -192,7 +187,6 @@ def test_polling_goes_on_as_long_as_something_may_come(pause):
     assert run.summary["time"] == pytest.approx(12_000 * pause)
 
 
-@pytest.mark.repeats
 def test_polling_with_a_deadline_ends_at_the_deadline():
     seen = []
 
@@ -209,7 +203,6 @@ def test_polling_with_a_deadline_ends_at_the_deadline():
     assert seen == [2 * 86_400, 2 * 86_400 + 3600]
 
 
-@pytest.mark.repeats
 def test_looking_for_nodes_without_a_wait_lets_time_pass():
     def main(grid):
         while len(grid.get_node_ids()) < 4:
@@ -229,7 +222,6 @@ def test_a_server_that_waits_for_nodes_waits_in_virtual_time():
     assert time.monotonic() - began < 60
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("presence", [None, availability.Markov(online_time=86400.0, offline_time=3600.0, slot=600.0)])
 def test_a_server_that_wants_more_nodes_than_there_are_is_told_so(presence):
     def main(grid):
@@ -258,7 +250,6 @@ def asked_all(**parts):
     return flower(main, parts.pop("client", None), system=parts), seen
 
 
-@pytest.mark.repeats
 def test_a_node_that_is_offline_is_unavailable():
     run, seen = asked_all(availability=Scripted(absent=(1,)))
     assert {client: code for client, (code, _) in seen.items()} == {0: None, 1: UNAVAILABLE, 2: None, 3: None}
@@ -299,14 +290,12 @@ def failing(client_id, error):
     return answering(work=work)
 
 
-@pytest.mark.repeats
 def test_a_client_app_that_raises_loses_its_task_if_the_faults_say_so():
     run, seen = asked_all(client=failing(1, ZeroDivisionError("none")), faults=Faults(on_error="drop"))
     assert {client: code for client, (code, _) in seen.items()} == {0: None, 1: RAISED, 2: None, 3: None}
     assert run.events.outcome[1] == "failed"
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("error", [ZeroDivisionError("no examples"), SystemExit("no examples")])
 def test_a_client_app_that_raises_ends_the_run_even_if_the_server_app_catches_it(error):
     def main(grid):
@@ -321,7 +310,6 @@ def test_a_client_app_that_raises_ends_the_run_even_if_the_server_app_catches_it
         flower(main, failing(1, error))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("made", [None, "a message", to])
 def test_a_client_app_must_return_a_reply(made):
     client = ClientApp()
@@ -330,7 +318,6 @@ def test_a_client_app_must_return_a_reply(made):
         flower(lambda grid: grid.send_and_receive(messages=[to(0)]), client)
 
 
-@pytest.mark.repeats
 def test_a_server_app_that_raises_ends_the_run_with_a_line():
     def main(grid):
         raise ValueError("rounds are odd\nand more")
@@ -372,7 +359,6 @@ def in_a_forgotten_thread(work):
     threading.Thread(target=work, name="helper").start()
 
 
-@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # SystemExit, which Python ignores
 @pytest.mark.parametrize("elsewhere", [in_a_thread, in_a_pool, in_a_forgotten_thread])
 @pytest.mark.parametrize("where", ["grid", "sleep", "client"])

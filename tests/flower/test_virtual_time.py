@@ -123,7 +123,6 @@ def main(grid, context):
 """
 
 
-@pytest.mark.repeats
 def test_an_app_that_names_its_results_by_the_date_runs_again(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     app = folder(tmp_path / "app", DATED, CLIENT)
@@ -172,7 +171,6 @@ def test_what_an_app_makes_of_datetime_are_ordinary_objects():
     assert kind(seen[0]) == "datetime"
 
 
-@pytest.mark.repeats
 def test_an_app_that_gives_up_by_the_clock_gets_the_replies_that_were_there_by_then():
     seen = []
 
@@ -200,7 +198,6 @@ def slow(seconds, wait=None):
     return answering(work=work)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("clients", [2, 40])  # few tasks are planned one by one, many as arrays
 def test_a_client_that_sleeps_takes_that_long_in_virtual_time(clients):
     link = network.ConstantNetwork(down=8e-6, up=4e-6, latency=0.5)
@@ -250,7 +247,6 @@ def by_looking(seconds):
         pass
 
 
-@pytest.mark.slow
 def test_waiting_by_looking_at_the_clock_takes_time_and_a_few_looks_are_free():
     def main(grid):
         by_looking(0.125)
@@ -279,7 +275,6 @@ def test_sleep_refuses_what_python_refuses():
     flower(main)
 
 
-@pytest.mark.repeats
 def test_modules_are_imported_as_python_does_it(tmp_path):
     """By calls with named arguments, too, and an app's own module of the same name is its own."""
     server = """

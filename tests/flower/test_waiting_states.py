@@ -26,8 +26,6 @@ def scripted_grid(tmp_path, script):
     return grid
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_the_last_task_starts_from_what_earlier_ones_have_left(tmp_path, name):
     script, own, mirrored, outcomes = SCRIPTS[name]
@@ -38,8 +36,6 @@ def test_the_last_task_starts_from_what_earlier_ones_have_left(tmp_path, name):
     assert "lost its state" not in (tmp_path / "out/run.log").read_text()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["reverse order", "used after a rejection"])
 def test_the_states_survive_a_kill_of_the_server(tmp_path, monkeypatch, name):
     monkeypatch.setenv(STATE_VARIABLE, str(tmp_path / "nodes"))
@@ -52,7 +48,6 @@ def test_the_states_survive_a_kill_of_the_server(tmp_path, monkeypatch, name):
     assert "lost its state" not in (tmp_path / "out/run.log").read_text()
 
 
-@pytest.mark.repeats
 def test_a_client_app_keeps_its_state_while_its_updates_wait():
     inner, counts = descending(), []
 

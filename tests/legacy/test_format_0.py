@@ -49,7 +49,6 @@ def test_complete_runs_load_whole_with_todays_keys() -> None:
     assert runs["python_fedyogi"].setting("strategy.server.lr") == 0.1
 
 
-@pytest.mark.slow
 def test_they_are_reported_and_plotted(capsys: pytest.CaptureFixture) -> None:
     assert main(["report", "complete/fedadam", "sweep/seed0", "--format", "markdown", "--out", "report"]) == 0
     assert "fedadam" in capsys.readouterr().out
@@ -57,7 +56,6 @@ def test_they_are_reported_and_plotted(capsys: pytest.CaptureFixture) -> None:
     assert Path("timeline.svg").stat().st_size > 1000
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedadam", "dfedsam", "linear", *PROGRAMS])
 def test_they_share_a_group_with_new_seeds(name: str) -> None:
     if name in PROGRAMS:
@@ -69,14 +67,11 @@ def test_they_share_a_group_with_new_seeds(name: str) -> None:
     assert not [each for each in lines if "in data" in each or "as a round" in each]
 
 
-@pytest.mark.repeats
 def test_other_settings_are_another_group() -> None:
     assert main(["run", *COMMANDS["linear"].split(), "local.lr=0.2", "seed=1", "out=new"]) == 0
     assert list(as_groups(["complete/linear", "new"])) == ["local.lr=0.1", "local.lr=0.2"]
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["fedadam", "linear", "unbiased", "all_clients"])
 def test_a_stopped_run_is_computed_again_beside_the_original(name: str, capsys: pytest.CaptureFixture) -> None:
     before = contents(f"stopped/{name}")
@@ -119,7 +114,6 @@ def test_a_strangers_class_needs_trust(capsys: pytest.CaptureFixture) -> None:
     assert Path("imported").exists()
 
 
-@pytest.mark.slow
 def test_a_sweep_skips_complete_runs_and_computes_stopped_ones_again(capsys: pytest.CaptureFixture) -> None:
     before = contents("sweep/seed0") | contents("sweep/seed1")
     assert main(["run", "-m", *SWEEP.split(), "seed=0,1", "out=sweep", "--jobs", "1"]) == 0

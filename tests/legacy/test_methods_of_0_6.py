@@ -23,7 +23,6 @@ def test_the_terms_of_clients_get_their_present_name():
         assert state["strategy"]["terms_of_control"] is terms
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("kind", "clip", "width", "words"),
     [(FedAvg, 1, 1100, ["0.04 %"]), (FedAvg, None, 1100, []), (FedAvg, 1, 4, []), (Rising, None, 4, ["local rule"])],

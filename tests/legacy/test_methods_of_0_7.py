@@ -3,7 +3,6 @@
 import subprocess
 import sys
 
-import pytest
 from support import TESTS
 from support.releases import CODE, RELEASES, unpack
 
@@ -38,7 +37,6 @@ for name in METHODS:
 """
 
 
-@pytest.mark.slow
 def test_stopped_runs(tmp_path, caplog):
     unpack(RELEASES / "0.7.0" / CODE, tmp_path)
     subprocess.run([sys.executable, "-c", STOPPING], cwd=tmp_path, check=True)
@@ -104,7 +102,6 @@ for kind, time in STOPS:
 """
 
 
-@pytest.mark.slow
 def test_a_gossip_step_that_was_repeated_before_the_stop(tmp_path, caplog):
     unpack(RELEASES / "0.7.0" / CODE, tmp_path)
     subprocess.run([sys.executable, "-c", STOPPING_PEERS], cwd=tmp_path, check=True)

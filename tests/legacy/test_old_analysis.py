@@ -68,7 +68,6 @@ def test_run_takes_its_old_arguments() -> None:
     assert dataclasses.replace(run, summary={"time": 1}).summary == {"time": 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("experiment", "words", "variants"),
     [

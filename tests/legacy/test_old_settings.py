@@ -39,8 +39,6 @@ def test_every_choice_exists_and_all_its_keys_are_translated() -> None:
             assert not each or check_settings(each, key).keys() == each.keys()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_commands_give_the_results_of_the_release(name: str, tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
     assert main(["run", *COMMANDS[name].split(), f"out={tmp_path}/run"]) == 0
@@ -57,7 +55,6 @@ def test_an_old_command_has_the_configuration_of_todays() -> None:
     assert composed(old) == today
 
 
-@pytest.mark.repeats
 def test_files_of_users_may_have_old_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("conf/experiment").mkdir(parents=True)
@@ -77,7 +74,6 @@ def test_files_of_users_may_have_old_keys(tmp_path: Path, monkeypatch: pytest.Mo
     }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("command", "message"),
     [
@@ -92,7 +88,6 @@ def test_old_keys_that_cannot_be_right_are_rejected(command: str, message: str) 
         composed(command)
 
 
-@pytest.mark.slow
 def test_a_sweep_varies_an_old_key(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
     words = [*ROUNDS.split(), "local.lr_decay=0.5,0.8", "seed=1", "seed=2", f"out={tmp_path}/s", "hydra/launcher=basic"]
     assert main(["run", "-m", *words]) == 0

@@ -21,7 +21,6 @@ class Complete(Topology):
         return np.where(np.eye(peers), self.loop, self.weight)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("loop", "weight"), [(0, 1), (1, 1), (0, 2)])
 def test_a_resume_looks_at_the_graph(loop, weight, tmp_path, caplog):
     def simulate(rounds, **more):

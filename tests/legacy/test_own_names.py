@@ -85,8 +85,6 @@ def is_code(base, name):
     )
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("base", PARTS, ids=lambda each: each.__name__)
 def test_every_name_can_be_an_own_method_or_attribute(base):
     expected = simulate(PARTS[base](base))
@@ -105,7 +103,6 @@ def test_every_name_can_be_an_own_method_or_attribute(base):
     assert all(getattr(attributes(), name) == range(3) for name in names_of_attributes)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["tested", "sites"])
 def test_a_later_name_is_free_in_a_class_of_type_and_from_outside(name):
     expected, assigned = simulate(problem(fedsim.Classification)), problem(subclass(fedsim.Classification, ["pass"]))
@@ -122,7 +119,6 @@ def test_a_name_outside_the_list_means_what_python_says(monkeypatch):
     assert "on_timer" not in vars(own)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("base", "method"),
     [
@@ -159,7 +155,6 @@ def test_an_own_drop_last_drops_one_batch(declaration):
         assert rule.replace(drop_last=False).batches_per_epoch(np.array([14])) == 4
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("release", "is_own", "count"), [("0.5.0", True, 1), ("0.5.0", False, 0), ("0.4.0", True, 0)])
 def test_only_runs_that_may_have_lost_a_batch_are_marked(release, is_own, count):
     rule = subclass(fedsim.LocalSGD, ["pass"]) if is_own else fedsim.LocalSGD
@@ -175,7 +170,6 @@ def test_a_subclass_can_change_the_default_of_drop_last():
     assert subclass(own, ["pass"])(batch_size=4).batches_per_epoch(np.array([14])) == 3
 
 
-@pytest.mark.repeats
 def test_own_state_under_a_later_name_is_resumed_and_is_no_setting(tmp_path):
     class Logging(FedAvg):
         def start(self, fed):

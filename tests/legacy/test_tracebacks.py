@@ -123,7 +123,6 @@ def test_a_run_of_a_newer_format(tmp_path: Path) -> None:
     assert LEGACY not in text
 
 
-@pytest.mark.slow
 def test_the_command_line(tmp_path: Path) -> None:
     code = "from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg):\n    def aggregate(self, *_): 1 / 0\n"
     (tmp_path / "mine.py").write_text(code)
@@ -135,7 +134,6 @@ def test_the_command_line(tmp_path: Path) -> None:
     assert LEGACY not in text
 
 
-@pytest.mark.slow
 def test_the_tables_of_old_names_are_loaded_on_first_use(tmp_path: Path) -> None:
     code = """
 import sys, fedsim.simulation.engine

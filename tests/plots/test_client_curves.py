@@ -2,7 +2,6 @@
 
 import numpy as np
 import pandas as pd
-import pytest
 from support.written_runs import groups_of, write_run
 
 from fedsim import plots
@@ -31,7 +30,6 @@ def test_few_clients_have_named_lines_without_their_gaps(tmp_path):
     }
 
 
-@pytest.mark.repeats
 def test_many_clients_show_the_extremes_and_the_statistics_of_all(tmp_path):
     values = np.random.default_rng(0).random((3, 1000))
     ax = plots.client_metrics(written(tmp_path, values))
@@ -41,7 +39,6 @@ def test_many_clients_show_the_extremes_and_the_statistics_of_all(tmp_path):
     np.testing.assert_allclose([line.get_ydata() for line in ax.lines], expected)
 
 
-@pytest.mark.repeats
 def test_panels_share_the_metric_and_the_axis(tmp_path):
     for lr in (0.2, 0.8):
         written(tmp_path / str(lr), np.full((3, 2), lr), local={"lr": lr})
@@ -50,7 +47,6 @@ def test_panels_share_the_metric_and_the_axis(tmp_path):
     assert panels[0].get_ylim() == panels[1].get_ylim()
 
 
-@pytest.mark.repeats
 def test_a_missing_table_or_column_gets_one_line(tmp_path, capsys):
     assert main(["plot", "client_metrics", str(write_run(tmp_path / "without"))]) == 2
     assert "client_eval_every=5" in capsys.readouterr().err

@@ -109,7 +109,6 @@ def test_smoothing_averages_the_straight_lines_between_evaluations(seeds, scale)
     np.testing.assert_allclose(values, np.interp(windows, xs, ys).mean(1), atol=1e-6)
 
 
-@pytest.mark.repeats
 def test_own_methods_stand_out_and_never_have_the_colour_of_a_main_method(nine, tmp_path):
     main_colours = {line.get_color() for line in plots.metric_against_time(nine, order=NINE[:7]).lines}
     own = write_run(tmp_path / "a", strategy={"_target_": "mine.FedAvg"})
@@ -190,7 +189,6 @@ def test_every_strategy_has_a_name():
     assert {path.stem for path in Path(__file__).parents[2].glob("conf/strategy/*.yaml")} == set(METHOD_NAMES)
 
 
-@pytest.mark.repeats
 def test_labels_are_text(nine):
     labels = ["_hidden", r"$\frac{$ 5", "$a_b$", "=1"]
     ax = plots.metric_against_time(dict(zip(labels, nine.values(), strict=False)))
@@ -238,7 +236,6 @@ def test_a_partition_is_drawn_once_with_the_names_of_classes():
     assert [each.get_title() for each in figure.axes if each.images] == ["clients=3", "clients=4"]
 
 
-@pytest.mark.slow
 def test_a_notebook_shows_figures_and_reports(seeds):
     import nbclient
     import nbformat

@@ -46,15 +46,12 @@ def drawn(name, groups, ax):
     return kind.draw(runs, ax)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_own", [True, False])
 @pytest.mark.parametrize("name", [*plots.FIGURES, "ratios", "report"])
 def test_the_next_calls_work_on_every_figure(groups, name, is_own):
     check_next_calls(drawn(name, groups, Figure().subplots() if is_own else None), name)
 
 
-@pytest.mark.slow
 def test_the_next_calls_work_on_the_figures_of_an_ablation_and_of_sites(tmp_path):
     for site in range(3):
         site_table(site).to_csv(tmp_path / f"{site}.csv", index=False)

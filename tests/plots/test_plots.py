@@ -71,7 +71,6 @@ def spans(ax: Axes) -> dict[str, list[tuple[float, float, int]]]:
 # ---- what is drawn ---------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_timeline_draws_the_times_of_the_events_table(buffered: list[Run]) -> None:
     run = buffered[0]
     end = float(run.column("time")[-1])
@@ -141,7 +140,6 @@ def test_participation_sums_to_the_results_applied_from_each_client(buffered: li
     assert wanted.sum() > 0
 
 
-@pytest.mark.repeats
 def test_several_results_of_a_client_in_one_span_all_count() -> None:
     run = simulated(FedBuff(buffer_size=1), clients=2, cohort=2, stop=fedsim.Stop(rounds=80))
     drawn = np.asarray(plots.participation(run).images[0].get_array())
@@ -149,7 +147,6 @@ def test_several_results_of_a_client_in_one_span_all_count() -> None:
     np.testing.assert_array_equal(drawn.sum(axis=1), run.clients["applied"])
 
 
-@pytest.mark.repeats
 def test_neighbours_share_a_row_beyond_five_hundred_clients() -> None:
     run = simulated(FedBuff(buffer_size=2), problem=fedsim.ScheduleOnly(10), clients=1201, cohort=400)
     drawn = np.asarray(plots.participation(run).images[0].get_array())
@@ -158,7 +155,6 @@ def test_neighbours_share_a_row_beyond_five_hundred_clients() -> None:
     np.testing.assert_array_equal(drawn.sum(axis=1), [applied[at : at + 3].sum() for at in range(0, 1201, 3)])
 
 
-@pytest.mark.repeats
 def test_partition_sums_to_what_clients_and_classes_hold() -> None:
     run = fedsim.simulate(FedAvg(), stop=fedsim.Stop(rounds=1), clients=9, cohort=1, eval_every=0)
     drawn = np.asarray(plots.partition({"fedavg": run}).images[0].get_array())
@@ -222,7 +218,6 @@ def test_figures_of_one_group_refuse_several(folder: Path) -> None:
             draw(folder / "server")
 
 
-@pytest.mark.repeats
 def test_runs_in_memory_are_drawn_as_those_on_disk(folder: Path) -> None:
     held = simulated(FedBuff(buffer_size=2))
     groups = as_groups([held, simulated(FedBuff(buffer_size=2), seed=1), simulated(FedBuff(buffer_size=3))])
@@ -259,7 +254,6 @@ def overlaps(figure: Figure) -> list[tuple[str, str]]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("width", [3.3, 5.5])
 @pytest.mark.parametrize("count", [1, 3, 9])
 def test_nothing_is_cut_off_or_runs_into_its_neighbour(buffered: list[Run], count: int, width: float) -> None:
@@ -279,7 +273,6 @@ def test_forty_nine_groups_have_styles_of_their_own() -> None:
 # ---- the command -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_command_writes_png_and_pdf_where_the_run_is(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plot", "timeline", str(folder / "server/fedavg0")]) == 0
     figures = folder / "server/fedavg0/figures"

@@ -13,8 +13,6 @@ from fedsim.cli.main import main
 from fedsim.report import make_report
 from fedsim.report.figures import vary_figure
 
-pytestmark = pytest.mark.slow
-
 STUDY = {
     "settings": {"model": "logistic", "clients": 4, "cohort": 4, "local.steps": 2, "eval_every": 2},
     "budget": {"rounds": 5},

@@ -82,8 +82,6 @@ def test_ten_methods_differ_clearly(tmp_path):
         assert one.get_marker() != other.get_marker()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("layout", ["constrained", "tight afterwards", "none"])
 def test_notes_and_legends_stay_below_a_small_panel(groups, layout):
     figure = Figure(figsize=(6.75, 4.5), layout="constrained" if layout == "constrained" else None)
@@ -111,7 +109,6 @@ def test_flags_style_a_figure_and_only_math_labels_are_formulas(groups, tmp_path
     assert "#abcdef" in out.read_text()
 
 
-@pytest.mark.repeats
 def test_a_timeline_explains_itself_and_sets_evaluations_apart():
     run = fedsim.simulate(FedAvg(), fedsim.Quadratic(), clients=8, cohort=8, stop=fedsim.Stop(rounds=20))
     run.events.loc[run.events["client"] == 0, "job"] = "evaluate"

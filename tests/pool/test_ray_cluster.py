@@ -73,9 +73,7 @@ def run(pool: Pool, strategy: str, rule: fedsim.LocalSGD | None = None, rounds: 
 # ---- starting, joining and leaving ---------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.long
 def test_a_pool_stops_the_ray_it_started_even_after_an_error(tmp_path: Path) -> None:
     """With a strategy from the user's own folder, which no worker could import."""
     (tmp_path / "own.py").write_text(
@@ -124,9 +122,7 @@ def test_a_pool_stops_the_ray_it_started_even_after_an_error(tmp_path: Path) -> 
     assert done.stdout.strip().endswith("done"), done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.long
 def test_work_that_is_left_over_is_dropped_in_silence_and_the_users_own_ray_goes_on(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(
         textwrap.dedent("""
@@ -168,9 +164,7 @@ def test_work_that_is_left_over_is_dropped_in_silence_and_the_users_own_ray_goes
         assert word not in done.stderr.replace("turn off this error message", ""), done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.long
 def test_a_worker_that_ray_kills_for_its_memory_says_what_to_try(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(
         textwrap.dedent("""
@@ -225,11 +219,9 @@ def two_nodes(head: Cluster) -> Cluster:
     return head
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("far")
 @pytest.mark.parametrize(("strategy", "group"), [("fedavg", 12), ("fedasync", 1)])  # the next test has FedBuff
-@pytest.mark.long
 def test_two_nodes_do_not_show(strategy: str, group: int, two_nodes: Cluster, tmp_path: Path) -> None:
     pool = AllThere(address=two_nodes.address, group=group)
     assert run(pool, strategy, Noting(tmp_path)) == run(InlinePool(), strategy)
@@ -237,10 +229,8 @@ def test_two_nodes_do_not_show(strategy: str, group: int, two_nodes: Cluster, tm
     assert not ray.is_initialized()
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("graceful", [True, False])
-@pytest.mark.long
 def test_a_lost_node_costs_repeated_tasks_only(
     two_nodes: Cluster, graceful: bool, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:

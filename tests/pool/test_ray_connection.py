@@ -23,7 +23,6 @@ def test_far_more_workers_than_cores_are_refused(capsys: pytest.CaptureFixture[s
     assert not ray.is_initialized()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("address", "text"), [("{}", "at"), ("nonsense", "found"), ("ray://{}", "found")])
 def test_an_address_without_a_ray_is_one_line(
     address: str, text: str, closed_address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -45,7 +44,6 @@ def test_a_port_where_something_else_answers_is_refused_at_once(monkeypatch: pyt
     assert "Deadline Exceeded" not in str(caught.value)
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("address", "text"),
     [

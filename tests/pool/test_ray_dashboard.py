@@ -1,10 +1,8 @@
 """The Ray that a pool starts has no dashboard process, which would send requests to other hosts."""
 
 import psutil
-import pytest
 
 
-@pytest.mark.slow
 def test_a_private_ray_has_no_dashboard(opened):
     opened(workers=1)
     commands = [" ".join(each.cmdline()) for each in psutil.Process().children() if each.status() != "zombie"]

@@ -18,9 +18,7 @@ from fedsim.strategies.fedavg import FedAvg
 pytestmark = [pytest.mark.xdist_group("ray"), pytest.mark.usefixtures("cluster", "no_task_is_short")]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.long
 def test_a_worker_trains_on_shared_examples_and_gets_the_same_bits() -> None:
     def in_shared_memory(worker: Any) -> list[bool]:  # a local function travels by value
         trainer = worker._trainer

@@ -43,9 +43,7 @@ def kill_head() -> None:
         worker.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.long
 def test_a_run_is_saved_and_goes_on_without_ray(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     whole, killed = simulate(InlinePool()).manifest, []
 
@@ -127,10 +125,8 @@ time.sleep(1)  # Ray looks for lost values ten times a second
 }
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("case", RAYLET_CASES)
-@pytest.mark.long
 def test_a_run_survives_the_death_of_the_raylet_alone(case: str, tmp_path: Path) -> None:
     """Each case has its own process, which Ray ends if the test fails."""
     in_namespaces(WITHOUT_RAYLET + RAYLET_CASES[case], tmp_path)
@@ -163,10 +159,8 @@ except fedsim.SimulationError as error:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.parametrize("first", ["", "import ray"])
-@pytest.mark.long
 def test_a_run_whose_shell_has_exited_is_saved(first: str, tmp_path: Path) -> None:
     command = ["sh", "-c", '"$0" -c "$1" &', sys.executable, ORPHAN.format(first=first)]
     output = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout

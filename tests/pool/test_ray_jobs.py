@@ -91,8 +91,6 @@ def test_the_wait_for_a_node_is_shown_each_minute_and_ends(
         nodes.NodeWait(None, gpus=0)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.xdist_group("ray")
 def test_jobs_use_their_cluster_and_give_the_results_of_one_process(work: Path) -> None:
     pytest.importorskip("opencensus", reason="the job server needs ray[default]")
@@ -122,8 +120,6 @@ def test_jobs_use_their_cluster_and_give_the_results_of_one_process(work: Path) 
     assert json.loads((folder / "run/manifest.json").read_text())["pool"]["workers"]
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.xdist_group("ray")
 def test_a_gpu_study_gets_a_node_and_a_process_for_each_run(work: Path) -> None:
     """The GPU is only declared, so each run fails on its node."""
@@ -148,8 +144,6 @@ def test_a_gpu_study_gets_a_node_and_a_process_for_each_run(work: Path) -> None:
     )
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.xdist_group("ray")
 def test_a_machine_that_is_no_node_gets_a_command_that_works(tmp_path: Path) -> None:
     in_namespaces(
@@ -186,8 +180,6 @@ class Talk(fedsim.LocalSGD):
 """
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.xdist_group("ray")
 def test_a_private_ray_starts_under_uv_and_shows_the_output_of_clients(tmp_path: Path) -> None:
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "paper"\nversion = "0.1"\n')

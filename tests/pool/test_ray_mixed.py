@@ -19,7 +19,6 @@ from fedsim.pool.ray_worker import Worker
 from fedsim.strategies.fedavg import FedAvg
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.xdist_group("ray"),
     pytest.mark.usefixtures("cluster", "no_task_is_short"),
     pytest.mark.skipif(
@@ -61,7 +60,6 @@ def run(pool: Pool) -> fedsim.Run:
     )  # fmt: skip
 
 
-@pytest.mark.long
 def test_a_worker_with_another_instruction_set_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("WARNING", "fedsim"):
         found = run(Mixed(2, kernel="torch")).manifest

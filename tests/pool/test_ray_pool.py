@@ -78,7 +78,6 @@ class AllThere(RayPool):
         ray.wait([each.start_report for each in self._handles], num_returns=len(self._handles))
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize(("strategy", "workers", "group"), [("fedavg", 1, 3), ("fedbuff", 1, 12), ("message", 2, 2)])
@@ -337,7 +336,6 @@ class Counting(InlinePool):
         super().forget(task)
 
 
-@pytest.mark.repeats
 def test_every_result_is_collected_or_forgotten() -> None:
     pool = Counting()
     # Over-selection cancels every straggler, trained or not; drop-outs are never trained.
@@ -382,7 +380,6 @@ def test_a_model_in_half_precision_runs_to_its_end_with_the_same_bits() -> None:
     assert next(iter(inline.model.values())).dtype == torch.bfloat16
 
 
-@pytest.mark.oracle
 def test_each_client_of_a_group_gets_its_own_result(cluster: None) -> None:
     def simulate(pool: Pool) -> fedsim.Run:
         rule = fedsim.LocalSGD(steps=[2, 5, 1, 6, 3, 4])  # a group is sorted by steps

@@ -63,7 +63,6 @@ def asked(user: int, token: str, ports: list[int], path: str) -> tuple[dict[str,
     return tuple(json.loads(done.stdout))
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 def test_a_private_ray_answers_its_own_processes_only(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch

@@ -77,8 +77,6 @@ def test_all_settings_can_be_adopted(restored: None) -> None:
     assert process_settings() == changed != before
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_workers_have_the_settings_and_modules_of_the_script(modules: list[Any], restored: None) -> None:
     flat, package, values, late = modules
 
@@ -111,8 +109,6 @@ def test_workers_have_the_settings_and_modules_of_the_script(modules: list[Any],
     assert_same(short(pool, scaled(factor)), short(InlinePool(), scaled(factor)))
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_variable_that_cannot_be_sent_comes_from_the_file_or_is_an_error(modules: list[Any]) -> None:
     def factor(name: str) -> float:
         import flat_settings
@@ -125,7 +121,6 @@ def test_a_variable_that_cannot_be_sent_comes_from_the_file_or_is_an_error(modul
         short(RayPool(workers=1), scaled(partial(factor, "OF_THE_SCRIPT")))
 
 
-@pytest.mark.slow
 def test_a_worker_with_another_gradient_is_an_error(cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="workers train copies, but a copy of Named"):
         short(RayPool(workers=1), uncopyable)
@@ -134,8 +129,6 @@ def test_a_worker_with_another_gradient_is_an_error(cluster: None, monkeypatch: 
         short(RayPool(workers=1), scaled(lambda: float(os.getenv("FACTOR", "1"))))
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_change_during_the_run_is_reported(modules: list[Any], caplog: pytest.LogCaptureFixture) -> None:
     late = modules[3]
 

@@ -30,7 +30,6 @@ class Holder:
     value: Any
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool])
 def test_a_tensor_travels_beside_the_pickle_bit_for_bit(dtype: torch.dtype) -> None:
     sent = torch.randint(0, 2**7, (LARGE, 3, 1)).to(dtype)
@@ -86,7 +85,6 @@ def odd_tensors() -> dict[str, Tensor]:
     }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", sorted(odd_tensors()))
 def test_other_tensors_travel_as_they_always_do(name: str) -> None:
     sent = odd_tensors()[name]

@@ -44,8 +44,6 @@ def used(pool: Pool) -> list[int]:
     return [number for kind in pool.description()["workers"] for number in kind["workers"]]
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_worker_without_a_core_does_not_delay_the_others(opened: Callable[..., RayPool]) -> None:
     taken = hold_cores(2)
     pool = opened(workers=3, group=1)
@@ -62,8 +60,6 @@ def test_a_worker_without_a_core_does_not_delay_the_others(opened: Callable[...,
     assert pool.restarts == 0
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_busy_cluster_is_waited_for_with_a_warning(
     caplog: pytest.LogCaptureFixture, opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,7 +98,6 @@ def run(pool: Pool, observer: Callable[[fedsim.Federation], None] | None = None)
     return done.manifest["model_sha256"], done.manifest["events_sha256"]
 
 
-@pytest.mark.slow
 def test_a_killed_worker_costs_repeated_tasks_only(caplog: pytest.LogCaptureFixture) -> None:
     pool, killed = RayPool(1, group=1), []
 
@@ -119,8 +114,6 @@ def test_a_killed_worker_costs_repeated_tasks_only(caplog: pytest.LogCaptureFixt
     assert "they are trained again: ActorDiedError" in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_worker_that_cannot_start_ends_the_run(
     opened: Callable[..., RayPool], monkeypatch: pytest.MonkeyPatch
 ) -> None:

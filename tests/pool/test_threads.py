@@ -68,8 +68,6 @@ CASES: dict[str, tuple[Callable[[], nn.Module], Callable[[], Any], dict[str, Any
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(("case", "kernel"), [*((each, "auto") for each in CASES), ("stacks", "torch")])
 def test_threads_change_no_bit(case: str, kernel: str, helped: set[str]) -> None:
     model, strategy, problem = CASES[case]
@@ -79,8 +77,6 @@ def test_threads_change_no_bit(case: str, kernel: str, helped: set[str]) -> None
     assert not [each for each in threading.enumerate() if each.name.startswith("fedsim")]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["fedamd", "feddyn", "fedadmm", "fedsam", "fednova", "scaffold_m", "fedcompass"])
 def test_threads_change_no_bit_of_methods_with_their_own_rules(name: str, tmp_path: Path) -> None:
     settings = ["data=digits", "topology=exponential", "clients=10", "cohort=5", *SMALL_OTHERWISE.get(name, ())]
@@ -92,8 +88,6 @@ def test_threads_change_no_bit_of_methods_with_their_own_rules(name: str, tmp_pa
     assert_same(*runs)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("model", [linear, convolution])
 def test_threads_change_no_bit_of_dp_sgd(model: Any, helped: set[str]) -> None:
     assert_same(*(run(InlinePool(threads=each), model, privacy=ExampleNoise()) for each in (1, 3)))
@@ -110,7 +104,6 @@ class Traced(nn.Module):
         return self.last(functional.dropout(x, training=self.training))
 
 
-@pytest.mark.repeats
 def test_traced_classes_use_threads(helped: set[str]) -> None:
     assert_same(*(run(InlinePool(threads=each), Traced) for each in (1, 3)))
     assert helped == {"train", "forward"}
@@ -125,14 +118,12 @@ def test_a_module_that_cannot_be_copied_is_trained_on_one_thread() -> None:
     assert_same(*(run(InlinePool(threads=each), model) for each in (1, 2)))
 
 
-@pytest.mark.repeats
 def test_a_run_is_resumed_with_other_threads(tmp_path: Path) -> None:
     pools = iter([InlinePool(threads=3), InlinePool(threads=2)])
     resumed = interrupted(lambda **more: run(next(pools), convolution, **more), tmp_path, lambda sim: sim.round == 2)
     assert_same(resumed, run(InlinePool(threads=1), convolution))
 
 
-@pytest.mark.repeats
 def test_the_setting_changes_no_hash(tmp_path: Path) -> None:
     settings = ("data=digits", "partition=iid", "clients=4", "cohort=2", "rounds=1")
     one, two = (assembled("fedavg", *settings, f"pool.threads={n}", out=tmp_path / str(n)).run() for n in (1, 2))
@@ -163,7 +154,6 @@ class OwnRule(fedsim.LocalSGD):
         return Watching()(ctx.grad(x, batch))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("model", "rule", "problem", "expected"),
     [
@@ -277,7 +267,6 @@ class Noisy(nn.Module):
         return x * (1 + 1e-5 * torch.rand(()))  # too little for the check of the module
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 @pytest.mark.parametrize(("model", "shares"), [(convolution, 2), (lambda: convolution(Noisy()), 1)])

@@ -77,23 +77,18 @@ def test_a_thread_draws_the_numbers_of_the_global_generator() -> None:
         assert not has_drawn(0, torch.device("cpu"))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(24))
 def test_random_classes_use_threads_with_the_same_bits(seed: int, helped: set[str]) -> None:
     assert_threads_change_no_bit(executed(random_source(seed))["Net"])
     assert helped == BOTH
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(("seed", "effect"), list(enumerate(EFFECTS)))
 def test_random_classes_with_an_effect_stay_on_one_thread(seed: int, effect: str, helped: set[str]) -> None:
     short(InlinePool(threads=3), executed(random_source(seed, effect))["Net"], rounds=1)
     assert not helped
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [
@@ -109,7 +104,6 @@ def test_settings_change_no_bit_in_threads(more: dict[str, Any], helped: set[str
     assert "train" in helped
 
 
-@pytest.mark.slow
 def test_privacy_asynchrony_and_a_resume_change_no_bit(helped: set[str], tmp_path: Path) -> None:
     for model in (net("norms"), net("norms", "dropout")):  # by vmap, and example by example
         assert_threads_change_no_bit(model, privacy=ExampleNoise())
@@ -122,7 +116,6 @@ def test_privacy_asynchrony_and_a_resume_change_no_bit(helped: set[str], tmp_pat
     assert_same(interrupted(buffered, tmp_path, lambda sim: sim.round == 2), buffered())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedlc", "moon", "heterofl"])
 def test_rules_of_fedsim_with_their_own_loss_use_threads(name: str, helped: set[str], tmp_path: Path) -> None:
     settings = ["data=digits", "clients=10", "cohort=5", "rounds=2", *SMALL_OTHERWISE.get(name, ())]
@@ -151,13 +144,11 @@ def lazy(threads: int, images: Images, model: Any = None, **more: Any) -> fedsim
     return fedsim.simulate(FedAvg(), problem, pool=pool, stop=stop, clients=4, cohort=4, **more)
 
 
-@pytest.mark.slow
 def test_the_calling_thread_reads_lazy_examples_for_the_others(helped: set[str]) -> None:
     assert_same(lazy(1, Images()), lazy(3, Images()))
     assert helped == BOTH
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_reentrant", [False, True])
 @pytest.mark.parametrize("is_used", [False, True])
 def test_checkpoints_never_reset_the_generator_while_examples_are_read(
@@ -173,7 +164,6 @@ def test_checkpoints_never_reset_the_generator_while_examples_are_read(
     assert (training[-1] == threading.get_ident()) == is_used
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_reentrant", [False, True])
 def test_dropout_in_a_checkpoint_changes_no_bit(is_reentrant: bool, helped: set[str]) -> None:
     line = f"x = checkpoint(self.a, x, use_reentrant={is_reentrant})"
@@ -181,7 +171,6 @@ def test_dropout_in_a_checkpoint_changes_no_bit(is_reentrant: bool, helped: set[
     assert "train" in helped
 
 
-@pytest.mark.slow
 def test_kept_features_are_shared(helped: set[str], caplog: Any) -> None:
     def model() -> nn.Module:
         module = net("frozen", "frozen", "concatenation", "dropout")()
@@ -194,7 +183,6 @@ def test_kept_features_are_shared(helped: set[str], caplog: Any) -> None:
     assert helped == BOTH
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("change", ["setting", "buffer", "mode", "hook"])
 def test_a_change_of_the_module_between_rounds_reaches_all_threads(change: str) -> None:
     def changed_run(threads: int) -> fedsim.Run:
@@ -239,8 +227,6 @@ def linear() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 3))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("model", "rule"),
     [(net("hook", "kept output", "lstm"), None), (net("dropout"), Shaken(steps=2)), (linear, Noisy())],
@@ -262,7 +248,6 @@ class Sampling(nn.Module):
         return x * (1 + 1e-5 * torch.rand(()))  # also in evaluation
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "warning"),
     [
@@ -287,7 +272,6 @@ def test_the_statement_is_checked(tmp_path: Path) -> None:
 # ---- errors, signals and memory ------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_an_error_in_a_thread_is_reported_as_without_threads(helped: set[str], monkeypatch: pytest.MonkeyPatch) -> None:
     def message(start: Any) -> str:
         with pytest.raises(SimulationError) as caught:
@@ -308,7 +292,6 @@ def test_an_error_in_a_thread_is_reported_as_without_threads(helped: set[str], m
     assert "the disk is gone" in three
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_ctrl_c_ends_threads_that_train(is_lazy: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     plain, once = Supervised._batch, threading.Lock()
@@ -338,7 +321,6 @@ def test_ctrl_c_ends_threads_that_train(is_lazy: bool, monkeypatch: pytest.Monke
     assert not [each for each in threading.enumerate() if each.name.startswith("fedsim")]
 
 
-@pytest.mark.slow
 def test_constant_tensors_count_against_the_free_memory(helped: set[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.core.process.threads.SMALL_BYTES", 0)
     monkeypatch.setattr("fedsim.core.process.threads.free_memory", lambda: 2e6)
@@ -351,7 +333,6 @@ def test_constant_tensors_count_against_the_free_memory(helped: set[str], monkey
 # ---- Hugging Face --------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "gpt2", "resnet"])
 def test_models_of_hugging_face_use_threads(kind: str, helped: set[str], monkeypatch: pytest.MonkeyPatch) -> None:
     plain, pairs = Supervised._for_thread, []
@@ -368,7 +349,6 @@ def test_models_of_hugging_face_use_threads(kind: str, helped: set[str], monkeyp
         assert (one.data_ptr() == copied.data_ptr()) != one.requires_grad
 
 
-@pytest.mark.slow
 def test_model_huggingface_uses_threads(helped: set[str], tmp_path: Path) -> None:
     folder = save_inputs(tmp_path)
     texts = ("data=table", f"data.path={folder / 'reviews.csv'}", "data.text=text", "data.label=label")
@@ -382,7 +362,6 @@ def test_model_huggingface_uses_threads(helped: set[str], tmp_path: Path) -> Non
         assert "train" in helped
 
 
-@pytest.mark.slow
 def test_altered_or_changing_models_of_hugging_face_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     import transformers as hf
 

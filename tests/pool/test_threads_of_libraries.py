@@ -23,8 +23,6 @@ sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 from experiments.benchmarks.class_programs import LIBRARIES, library
 
 pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.long,
     pytest.mark.xdist_group("model libraries"),
     pytest.mark.skipif(not LIBRARIES.is_dir(), reason="make setup installs timm, torchvision and einops"),
 ]

@@ -31,7 +31,6 @@ def run_with(kind, micro_batch):
     return fedsim.simulate(FedAvg(rule), problem, stop=fedsim.Stop(rounds=1), clients=2, cohort=2)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kind", ["plain", "gaps", "weights", "module", "own loss"])
 def test_parts_of_a_batch_give_its_step_and_its_loss(kind, monkeypatch):
     whole, sizes, linear = run_with(kind, None), set(), nn.functional.linear

@@ -107,7 +107,6 @@ FORMS = {
 }
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("form", FORMS)
 def test_ragged_and_named_inputs_give_the_gradient_and_loss_of_torch(form: str) -> None:
     model = Reader()
@@ -134,8 +133,6 @@ LAZY_TOKENS = [{"input_ids": each, "labels": each} for each in TEXTS]
 TOKEN_DATA = {"resident": (IDS, TOKENS, IDS, TOKENS), "lazy": (LAZY_TOKENS, LAZY_TOKENS)}
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("form", TOKEN_DATA)
 @pytest.mark.parametrize("shift", [True, False])
 @pytest.mark.parametrize("loss", [None, "cross_entropy"])
@@ -241,7 +238,6 @@ def test_random_transformations_are_keyed_by_the_step() -> None:
     assert not problem.batch_of(0, None, 1).inputs.equal(problem.batch_of(0, None, 2).inputs)
 
 
-@pytest.mark.repeats
 def test_runs_with_random_transformations_repeat() -> None:
     def weights(global_seed: int) -> dict[str, Tensor]:
         torch.manual_seed(global_seed)

@@ -39,7 +39,6 @@ def applied(run):
     return run.events[run.events.outcome == "applied"].sort_values("task", ignore_index=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "settings", "more"),
     [
@@ -63,7 +62,6 @@ def test_one_architecture_for_all_is_a_run_with_this_model(number, settings, mor
     pd.testing.assert_frame_equal(several.metrics[columns], alone.metrics[columns], rtol=1e-5)
 
 
-@pytest.mark.repeats
 def test_faster_devices_get_larger_models_and_pay_for_their_own():
     run = simulate(FedDF(LocalSGD(steps=3), steps=0), problem(THREE), 1)
     clients = run.clients.sort_values("seconds_per_step")
@@ -76,8 +74,6 @@ def test_faster_devices_get_larger_models_and_pay_for_their_own():
     assert list(events.up_bytes) == list(events.down_bytes) == [sizes[each] for each in events.architecture]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_metrics_are_given_for_each_architecture_and_as_means_over_clients(name):
     run = simulate(METHODS[name](), problem(Architectures(THREE, [0, 0, 0, 1, 2, 2]), server_examples=0.1))
@@ -89,7 +85,6 @@ def test_metrics_are_given_for_each_architecture_and_as_means_over_clients(name)
     assert last.accuracy == pytest.approx(np.average(each, weights=np.bincount(judged.architecture)))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["feddf", "local"])
 def test_clients_without_examples_are_in_no_mean(name):
     models = Architectures([small, deep], [0, 0, 1, 1, 1, 1])
@@ -105,7 +100,6 @@ def test_clients_without_examples_are_in_no_mean(name):
         assert last.architecture1_loss == pytest.approx(torch.nn.functional.cross_entropy(module(x), y).item())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("slow", ["down", "up"])
 def test_of_equal_processors_those_with_faster_links_get_larger_models(slow):
     network = LognormalNetwork(**{slow: 1e-3})
@@ -118,7 +112,6 @@ def test_too_many_architectures_are_rejected():
         problem([small] * 1000)
 
 
-@pytest.mark.slow
 def test_all_methods_have_the_same_clients():
     runs = [simulate(make(), problem(THREE, server_examples=0.2), 1) for make in METHODS.values()]
     runs.append(simulate(HeteroFL(), problem(deep, server_examples=0.2), 1))
@@ -127,7 +120,6 @@ def test_all_methods_have_the_same_clients():
     assert len({tuple(run.clients.architecture) for run in runs[:3]}) == 1
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("make", [FedAvg, FedBuff, HeteroFL])
 def test_strategies_with_one_model_reject_a_list(make):
     with pytest.raises(fedsim.ConfigError, match=f"^model=architectures: {make.__name__} needs one model"):
@@ -139,7 +131,6 @@ def test_a_model_that_does_not_fit_is_named():
         simulate(Local(), problem([small, lambda: torch.nn.Linear(3, 4)]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_resume_and_threads_change_no_bit(name, tmp_path):
     def run(**more):
@@ -150,7 +141,6 @@ def test_a_resume_and_threads_change_no_bit(name, tmp_path):
     assert hashes(resumed) == hashes(run(pool=InlinePool(group=1))) == hashes(run(pool=InlinePool(threads=2)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["feddf", "fedproto"])
 def test_ray_changes_no_bit(name):
     runs = [
@@ -160,7 +150,6 @@ def test_ray_changes_no_bit(name):
     assert hashes(runs[0]) == hashes(runs[1])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_each_model_is_saved_and_predicts(name, tmp_path):
     checkpoint = CheckpointSchedule(own_models=name != "feddf")
@@ -178,7 +167,6 @@ def test_each_model_is_saved_and_predicts(name, tmp_path):
         run.predict(x)
 
 
-@pytest.mark.repeats
 def test_each_site_is_judged_by_its_own_architecture():
     (x, y), sites = arrays(300), np.arange(300) // 50
     data = fedsim.Dataset.from_arrays(x, y, clients=sites)
@@ -189,7 +177,6 @@ def test_each_site_is_judged_by_its_own_architecture():
     pd.testing.assert_frame_equal(*tables, rtol=1e-5)
 
 
-@pytest.mark.slow
 def test_a_list_on_the_command_line(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "conf/model").mkdir(parents=True)
@@ -211,7 +198,6 @@ def test_a_list_on_the_command_line(tmp_path, monkeypatch, capsys):
     assert "mpl is an unknown name" in second
 
 
-@pytest.mark.slow
 def test_a_study_sets_the_same_examples_aside_for_all_methods(tmp_path, capsys):
     settings = {"data": "breast_cancer", "model.hidden": 4, "clients": 4, "partition": "iid"}
     methods = {

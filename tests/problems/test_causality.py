@@ -52,7 +52,6 @@ def test_a_module_that_reads_ahead_is_found(caplog):
         run_on(WithLoss(both_ways=True), TOKENS, TOKENS)
 
 
-@pytest.mark.repeats
 def test_a_stopped_run_of_an_earlier_release_only_gets_the_warning(caplog, monkeypatch):
     monkeypatch.setattr(fedsim.Classification, "_reading", TablesOf02())
     run_on(WithLoss(both_ways=True), TOKENS, TOKENS)
@@ -67,7 +66,6 @@ def test_padding_gets_no_tags():
     assert table.probability[0] == run.predict([{"input_ids": tokens[0]}]).probability[0]
 
 
-@pytest.mark.slow
 @needs("transformers")
 def test_the_labels_choose_the_head_and_the_shift(tmp_path):
     with pytest.raises(fedsim.ConfigError, match="BertForMaskedLM gets the tokens as labels"):

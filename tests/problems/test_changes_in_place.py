@@ -136,8 +136,6 @@ def trained(strategy: Any = None, privacy: Any = None, collate: Any = None, **se
     return run, problem
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(6)
 @pytest.mark.parametrize("case", CASES)
 def test_results_are_those_of_changing_a_copy(case: str) -> None:
     (run, _), (twin, _) = (trained(**CASES[case](in_place)) for in_place in (True, False))

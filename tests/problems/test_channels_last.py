@@ -84,7 +84,6 @@ def formats(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return found
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("norm", [nn.BatchNorm2d, partial(nn.GroupNorm, 2), lambda _: nn.Dropout(0.5)])
 def test_a_gradient_has_the_bits_of_plain_torch_in_this_format(norm: Any) -> None:
     module = Net(norm)
@@ -98,7 +97,6 @@ def test_a_gradient_has_the_bits_of_plain_torch_in_this_format(norm: Any) -> Non
     assert torch.equal(gradient[: len(expected)], expected)
 
 
-@pytest.mark.slow
 def test_a_run_gives_the_model_of_a_plain_loop_in_the_usual_format(tmp_path: Path) -> None:
     module = Net()
     problem = fedsim.Classification(fedsim.Dataset(X, Y, X, Y, 3), module, Iid(), validation=0, **ON)
@@ -146,7 +144,6 @@ def run_with(way: str, pool: Any, is_on: bool = True, **more: Any) -> fedsim.Run
     return run(pool, **settings | {"problem": settings.get("problem", {}) | {"channels_last": is_on}}, **more)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_only_the_rounding_changes(way: str, formats: list[bool]) -> None:
     usual = run_with(way, InlinePool(), is_on=False)
@@ -159,7 +156,6 @@ def test_only_the_rounding_changes(way: str, formats: list[bool]) -> None:
     assert other.metrics["time"].tolist() == usual.metrics["time"].tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_threads_and_groups_change_no_bit(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     helped = all_threads_work(monkeypatch)
@@ -167,13 +163,10 @@ def test_threads_and_groups_change_no_bit(way: str, monkeypatch: pytest.MonkeyPa
     assert "train" in helped or way in ("own loss", "MOON")
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_workers_change_no_bit() -> None:
     assert_same(run_with("BatchNorm", InlinePool()), run_with("BatchNorm", RayPool(2)))
 
 
-@pytest.mark.slow
 def test_a_resume_changes_no_bit_and_needs_the_same_format(tmp_path: Path) -> None:
     stored = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(seconds=None, events=3)}
     with pytest.raises(StoppedError):
@@ -184,7 +177,6 @@ def test_a_resume_changes_no_bit_and_needs_the_same_format(tmp_path: Path) -> No
     assert hashes(resumed) == hashes(run_with("BatchNorm", InlinePool())) != hashes(usual)
 
 
-@pytest.mark.slow
 def test_the_nodes_of_a_deployment_use_it(tmp_path: Path, formats: list[bool]) -> None:
     settings = "problem=classification", "model=lenet", "problem.label_smoothing=0.1", "local.steps=2", "eval_every=0"
     grid = grid_of(tmp_path, *settings, "partition=iid", "problem.channels_last=true")
@@ -255,7 +247,6 @@ def activates_view(x: Tensor) -> Tensor:
     return (x + 0).view(-1, 128).relu_()
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "flatten", [writes_into_view, writes_behind_view, writes_into_one_of_two_views, activates_view]
 )
@@ -270,7 +261,6 @@ def test_a_view_shares_writes_with_its_tensor(flatten: Any) -> None:
         torch.testing.assert_close(problem.call(module, X, Y).outputs, module(X))
 
 
-@pytest.mark.slow
 def test_a_view_shares_writes_in_the_gradients_of_single_examples() -> None:
     model = partial(GROUP_NORM, flatten=writes_into_view)
     usual, other = (run(None, model=model, privacy=ExampleNoise(), problem=each) for each in ({}, ON))

@@ -61,7 +61,6 @@ def assembly(settings):
     return Assembly(*compose_run([*{w.partition("=")[0]: w for w in f"{RUN} {settings}".split()}.values()], Path.cwd()))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kind", TEMPLATES)
 def test_each_answer_follows_its_prompt_and_ends(kind):
     words = spaced_tokenizer(TEMPLATES[kind])
@@ -135,7 +134,6 @@ def test_what_the_model_does_not_get_is_warned_of(template, item, expected):
     assert [expected in each for each in flaws] == wanted
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", TEMPLATES)
 def test_a_model_with_accuracy_1_generates_every_answer(kind):
     import transformers as hf
@@ -170,7 +168,6 @@ def test_a_template_without_reasoning_leaves_tags_in_the_answer():
     assert Reasoning.of(Answers(spaced_tokenizer(TEMPLATES["plain"]))) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["channel", "removed block"])
 def test_predictions_have_the_reasoning_in_its_own_column(kind):
     template, message = WITH_REASONING[kind]
@@ -180,7 +177,6 @@ def test_predictions_have_the_reasoning_in_its_own_column(kind):
     assert run.predict(["q1", "q2"]).to_dict("list") == {"prediction": ["yes", "no"], "reasoning": ["hm", ""]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", ["", "problem.micro_batch=2", "problem.label_smoothing=1e-9"])
 def test_a_chat_of_several_sequences_is_one_example_with_their_gradient(settings):
     import transformers as hf
@@ -202,7 +198,6 @@ def test_a_chat_of_several_sequences_is_one_example_with_their_gradient(settings
         torch.testing.assert_close(run.model[name], each.detach() - each.grad, atol=2e-6, rtol=0)
 
 
-@pytest.mark.slow
 def test_the_columns_of_a_chat_reach_training_and_predictions(caplog):
     save_chat_model("base", WITH_TOOLS)
     row = {"prompt": chat("q1"), "completion": "yes", "system": "", "history": [], "tools": []}
@@ -219,7 +214,6 @@ def test_the_columns_of_a_chat_reach_training_and_predictions(caplog):
     assert "answers without" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_stopped_run_of_an_earlier_release_keeps_its_tokens_and_its_day(tmp_path):
     save_chat_model("base", TEMPLATES["date"].replace("assistant\n", "assistant\n<think>"))
     write([{"messages": each} for each in CHATS])
@@ -240,7 +234,6 @@ def test_a_stopped_run_of_an_earlier_release_keeps_its_tokens_and_its_day(tmp_pa
     assert resumed != hashes(assembly("data.messages=messages local.steps=1 rounds=2 out=new").run())
 
 
-@pytest.mark.slow
 @needs("peft")
 def test_adapters_train_a_state_space_model_and_a_layer_that_peft_rejects_gets_one_line(capfd):
     import transformers as hf

@@ -30,8 +30,6 @@ from fedsim.strategies.fedbuff import FedBuff
 # ---- which examples are kept apart ---------------------------------------------------------------
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     "partition", [Iid(), Dirichlet(alpha=0.1), Sampled(samples=11)], ids=["iid", "dirichlet", "sampled"]
 )
@@ -120,7 +118,6 @@ def test_without_shares_a_client_trains_on_all_it_holds():
     assert set(made.client_table()) == {"samples", *(f"class_{label}" for label in range(5))}
 
 
-@pytest.mark.repeats
 def test_a_large_population_that_draws_its_examples_stays_lazy(monkeypatch):
     made = problem(Sampled(samples=10), client_test=0.2)
     drawn = []
@@ -148,7 +145,6 @@ def counted(spread, drawn):
 # ---- how a model does on them --------------------------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "partition", [Dirichlet(alpha=0.1, minimum=0), Sampled(samples=9)], ids=["dirichlet", "sampled"]
 )
@@ -175,7 +171,6 @@ def kept_by(method, keep=True, **more):
     return method(fedsim.LocalSGD(lr=0.2, epochs=3, keep_model=keep), **more)
 
 
-@pytest.mark.repeats
 def test_clients_that_keep_only_validation_examples_have_only_those_columns():
     run = run_images(settings={"client_validation": 0.2}, client_eval_every=3)
     x, made = run.model, prepared(23, client_validation=0.2)
@@ -220,7 +215,6 @@ def test_the_table_of_clients_tells_of_the_final_model(evaluated):
     assert evaluated.clients.samples.tolist() == made.samples.tolist()
 
 
-@pytest.mark.repeats
 def test_the_worst_tenth_of_ten_clients_is_one_of_eleven_two():
     for clients, worst in ((10, 1), (11, 2), (20, 2), (30, 3)):
         run = run_images(kept_by(FedAvg, keep=False), {"partition": Iid(), "client_test": 0.3}, 1, clients=clients,
@@ -232,7 +226,6 @@ def test_the_worst_tenth_of_ten_clients_is_one_of_eleven_two():
 # ---- when ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("every", "client_every", "rounds", "with_clients"),
     [(1, 2, 7, [0, 2, 4, 6, 7]), (2, 3, 8, [0, 4, 6, 8]), (4, 1, 6, [0, 4, 6]), (1, 50, 3, [0, 3]), (3, 0, 6, [])],
@@ -250,8 +243,6 @@ def test_clients_are_looked_at_with_the_first_evaluation_that_is_due_and_at_the_
         assert not [name for name in run.metrics if "client" in name]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [FedAvg, FedBuff])
 def test_keeping_models_and_looking_at_clients_changes_nothing(method):
     runs = [
@@ -266,8 +257,6 @@ def test_keeping_models_and_looking_at_clients_changes_nothing(method):
     pd.testing.assert_frame_equal(runs[1].clients, runs[2].clients, check_exact=True)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("instants", [7, 25])
 def test_a_run_resumed_in_the_middle_has_the_same_metrics_and_own_models(tmp_path, instants):
     def run(**more):
@@ -304,7 +293,6 @@ def test_a_problem_without_kept_examples_refuses_evaluations_of_clients():
         simulate(FedAvg(), fedsim.Stop(rounds=1), fedsim.Quadratic(), client_eval_every=1)
 
 
-@pytest.mark.repeats
 def test_the_command_line_has_the_keys(tmp_path, capsys):
     run = [
         "run",
@@ -355,7 +343,6 @@ class Choosy(Hooks):
         return {client: task.id for client, task in self.sim.tasks.of_client.items()}
 
 
-@pytest.mark.repeats
 def test_a_clients_own_model_is_the_one_its_last_accepted_task_ended_with():
     strategy = Choosy(fedsim.LocalSGD(lr=0.1, epochs=2, keep_model=True).replace(uploads="model"))
     compared = []
@@ -377,7 +364,6 @@ def test_a_clients_own_model_is_the_one_its_last_accepted_task_ended_with():
     assert {"applied", "late", "rejected", "dropped", "cancelled"} <= set(events.outcome)
 
 
-@pytest.mark.repeats
 def test_an_own_model_is_start_plus_delta():
     class Watching(FedAvg):
         def on_reply(self, fed, reply):
@@ -414,7 +400,6 @@ class ReadingOwn(Reading):
     write_only_state = ()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Reading, ReadingOwn])
 def test_own_models_live_beside_a_rules_state_and_are_handed_down_only_if_it_reads_them(rule):
     Reading.handed = rule.handed = []
@@ -434,7 +419,6 @@ def test_own_models_live_beside_a_rules_state_and_are_handed_down_only_if_it_rea
     assert ["tasks"] in rule.handed
 
 
-@pytest.mark.repeats
 def test_with_few_classes_per_client_own_models_beat_the_global_one_on_own_data():
     learnt = fedsim.Classification(None, Logistic(), Dirichlet(alpha=0.1), client_test=0.25)
     strategy = FedAvg(fedsim.LocalSGD(lr=0.05, keep_model=True))

@@ -25,8 +25,6 @@ def simulate(module: Any, **more: Any) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=2), clients=2, cohort=2, **more)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("value", [math.nan, -math.inf])
 @pytest.mark.parametrize("norm", [nn.Identity, nn.BatchNorm1d])
 def test_the_model_trains_as_without_the_buffer_and_can_start_another_run(
@@ -57,7 +55,6 @@ class Observed(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.repeats
 def test_a_running_statistic_may_start_at_infinity() -> None:
     assert X.min() <= simulate(Observed()).model["smallest"] < 0
 
@@ -77,7 +74,6 @@ class Graph(nn.Module):
         return self.last((self.adjacency @ self.norm(self.first(x)).t()).t())
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.filterwarnings("ignore:Sparse:UserWarning")
 @pytest.mark.parametrize("layout", [torch.sparse_csr, torch.sparse_coo])
 def test_a_sparse_buffer_gives_the_model_of_a_dense_one(layout: torch.layout, tmp_path: Path) -> None:

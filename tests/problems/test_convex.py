@@ -188,8 +188,6 @@ def test_more_classes_are_odd_against_even() -> None:
     assert list(logistic(4, partition=Sampled(9)).client_table()) == ["samples"]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("kept", [0.0, 0.3])
 @pytest.mark.parametrize("partition", [Sampled(7, 0.2), Dirichlet(0.3)])
 def test_class_counts_are_those_of_the_clients_taken_one_by_one(
@@ -258,7 +256,6 @@ def test_without_noise_all_clients_measure_the_same_and_the_loss_vanishes() -> N
         torch.testing.assert_close(h @ problem.optimum, y, rtol=1e-10, atol=1e-10)
 
 
-@pytest.mark.repeats
 def test_the_truth_and_the_clients_own_are_normal() -> None:
     truths = torch.cat([squares(3, seed, noise=0.0, dimension=8, samples_low=8).optimum for seed in range(250)])
     assert abs(float(truths.mean())) < 5 / np.sqrt(2000)
@@ -272,7 +269,6 @@ def test_the_truth_and_the_clients_own_are_normal() -> None:
     assert abs(float((away**2).mean()) - 1) < 5 * np.sqrt(2 / 2100)
 
 
-@pytest.mark.repeats
 def test_features_errors_and_sample_counts_have_the_stated_laws() -> None:
     problem = squares(400, dimension=2, samples_low=100, samples_high=139, shift=2.0, variance_low=4, variance_high=9)
     means = np.array([float(problem.examples(i)[0].mean()) for i in range(400)])
@@ -368,7 +364,6 @@ def steepest(problem: Convex) -> float:
     return float(np.linalg.eigvalsh(h.T @ h / len(h))[-1]) / 4 + problem.l2
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("problem", [squares(1, samples_low=40, samples_high=40), logistic(1, l2=0.3)])
 def test_one_client_converges_at_the_rate_of_gradient_descent(problem: Convex) -> None:
     largest = steepest(problem)
@@ -383,7 +378,6 @@ def test_one_client_converges_at_the_rate_of_gradient_descent(problem: Convex) -
     assert distance[-1] < 1e-10 < distance[0]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
 @pytest.mark.parametrize("make", [squares, logistic])
 def test_one_local_step_of_everybody_is_gradient_descent_on_the_aim(make: Any, weighting: str) -> None:
@@ -399,8 +393,6 @@ def test_one_local_step_of_everybody_is_gradient_descent_on_the_aim(make: Any, w
     assert problem.evaluate(reached)["loss"] < 0.9 * problem.evaluate(problem.initial())["loss"]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("weighting", WEIGHTINGS)
 def test_more_local_steps_end_at_the_known_wrong_point(weighting: str) -> None:
     problem = squares(spread=1.0, weighting=weighting, l2=0.5)
@@ -449,7 +441,6 @@ def test_breast_cancer_is_scikit_learns_standardised_on_the_training_set() -> No
     assert abs(float(data.train_y.double().mean() - data.test_y.double().mean())) < 1 / 113
 
 
-@pytest.mark.slow
 @needs_xai
 def test_adult_is_the_census_one_hot_with_occupations_as_clients() -> None:
     file = Path(find_spec("xai").submodule_search_locations[0], "data/census.csv")  # type: ignore[union-attr,index]
@@ -509,7 +500,6 @@ def test_another_table_is_refused(source: Any, tmp_path: Path, monkeypatch: pyte
 # ---- from the command line -----------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "overrides",
     [

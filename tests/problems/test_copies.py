@@ -56,7 +56,6 @@ def gradients(module: nn.Module) -> list[Any]:
     return [each.grad for each in module.parameters()]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("way", WAYS)
 def test_a_copy_uses_its_own_layers(way: str) -> None:
     original = Net(WAYS[way])
@@ -97,7 +96,6 @@ def test_hooks_of_a_copy_record_its_values_under_the_users_layers(make: Any) -> 
     )
 
 
-@pytest.mark.repeats
 def test_a_run_records_in_the_variables_of_the_script() -> None:
     net, kept, given = Net(), [], []
     layer, experiment = net.head, SimpleNamespace(calls={net.head: 0})
@@ -129,7 +127,6 @@ def test_copies_beside_each_other_keep_their_activations_apart() -> None:
     assert copy_module(net).kept is not net.kept
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["closure of parts", "hook", "global"])
 def test_every_use_of_a_copy_trains_all_layers(way: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
     helped, make, expected = all_threads_work(monkeypatch), partial(Net, WAYS[way]), short(Net)
@@ -143,7 +140,6 @@ def test_every_use_of_a_copy_trains_all_layers(way: str, monkeypatch: pytest.Mon
     assert_same_model(short([make, Net], FedDF(RULE(), steps=0)), short([Net, Net], FedDF(RULE(), steps=0)))
 
 
-@pytest.mark.slow
 def test_private_steps_train_a_parameter_in_a_closure() -> None:
     def private(way: Any) -> fedsim.Run:
         net = Net(way)
@@ -153,7 +149,6 @@ def test_private_steps_train_a_parameter_in_a_closure() -> None:
     torch.testing.assert_close(private(WAYS["closure of parts"]).model, private(None).model)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_layer_in_torchscript_is_trained_in_its_copies() -> None:
     net = Net()
@@ -174,12 +169,10 @@ class Stack(nn.Module):
         return self.head(h + (self.behind or self.inner)(h))
 
 
-@pytest.mark.slow
 def test_a_narrow_model_trains_a_layer_behind_a_lambda() -> None:
     assert_same_model(short(partial(Stack, True), HeteroFL(RULE())), short(Stack, HeteroFL(RULE())))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_reentrant", [False, True])
 def test_the_server_trains_through_a_checkpoint(is_reentrant: bool) -> None:
     def checkpointed(net: Any) -> Any:
@@ -195,7 +188,6 @@ def test_the_server_trains_through_a_checkpoint(is_reentrant: bool) -> None:
     torch.testing.assert_close(*results)
 
 
-@pytest.mark.slow
 def test_hooks_on_gradients_hold_at_the_server() -> None:
     def masked() -> nn.Module:
         net = Net()
@@ -208,7 +200,6 @@ def test_hooks_on_gradients_hold_at_the_server() -> None:
     assert not model["scale"].any()
 
 
-@pytest.mark.slow
 def test_a_module_whose_copy_differs_is_rejected_only_where_a_copy_is_needed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -256,7 +247,6 @@ class Forgetful(Net):
         return super().forward(x) * self.factor
 
 
-@pytest.mark.slow
 def test_threads_neither_train_nor_evaluate_a_copy_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     all_threads_work(monkeypatch)
     assert_same(short(Forgetful, threads=3), short(Forgetful))
@@ -329,7 +319,6 @@ def _with_own_seed(net: Any) -> Any:
     return block
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("architectures", [1, 2])
 @pytest.mark.parametrize("way", [partial(_in_checkpoint, False), partial(_in_checkpoint, True), _with_own_seed])
 def test_code_that_restores_the_generator_stays_on_one_thread(

@@ -53,8 +53,6 @@ def run(metrics: Any, better: Any = None, target: float | None = None, **setting
     return fedsim.simulate(FedAvg(), problem, stop=stop, clients=5, cohort=5, client_eval_every=1, **settings)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("name", "metric", "better"),
     [
@@ -95,8 +93,6 @@ def test_a_search_follows_the_command_line(setting: str) -> None:
     assert str(Objective.of(assembly)) == "largest val_hits"
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("flags", "best"), [([], "0.1"), (["--better", "larger"], "0.8")])
 def test_a_report_of_stored_runs_takes_a_direction_or_warns(
     flags: list[str], best: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -57,7 +57,6 @@ CASES = {
 }
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("name", CASES)
 def test_the_metrics_are_those_of_each_training_example_with_its_true_label(name):
     problem, more = CASES[name]()
@@ -82,7 +81,6 @@ def test_with_private_layers_each_client_is_measured_on_its_own_examples():
     assert last(done) == pytest.approx(np.mean(each, axis=0), abs=1e-6)
 
 
-@pytest.mark.repeats
 def test_several_architectures_are_measured():
     problem = problem_of([Mlp(6), Logistic()], server_examples=0.2)
     done = fedsim.simulate(FedDF(steps=0), problem, stop=fedsim.Stop(rounds=1), clients=4, cohort=4)
@@ -109,7 +107,6 @@ def test_a_private_run_lists_it_as_not_covered():
         assert ("the metrics on the training set" in done.summary["privacy"]["not_covered"]) == wanted
 
 
-@pytest.mark.slow
 def test_a_server_without_the_data_of_its_nodes_rejects_it(tmp_path):
     with pytest.raises(
         ConfigError, match=r"problem\.evaluate_train=true: the nodes train on data that the server lacks"

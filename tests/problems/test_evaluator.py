@@ -39,7 +39,6 @@ def strided() -> nn.Module:
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(125, 3))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("model", "kernel"), [(Cnn(), "auto"), (LeNet(), "torch"), (strided, "auto")])
 def test_manual_layers_evaluate_like_the_module(model: Any, kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
     problem = images(model)
@@ -63,7 +62,6 @@ def test_batches_with_large_tensors_are_divided() -> None:
     assert problem.evaluate(problem.initial())["loss"] == pytest.approx(loss.item(), rel=1e-5)
 
 
-@pytest.mark.slow
 def test_texts_are_sorted_unless_a_metric_could_notice(tmp_path: Path) -> None:
     texts = [{"text": " ".join([text] * (1 + n % 4)), "label": n % 3 % 2} for n, text in enumerate(reviews(100).text)]
     folder, seen = save_inputs(tmp_path), []

@@ -38,8 +38,6 @@ def test_the_problem_shares_frozen_weights_and_hands_out_copies():
     assert memory not in (problem.module_at(x)[0].weight.data_ptr(), problem.state_dict(x)["0.weight"].data_ptr())
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("copied_bytes", [0, 10**6])
 def test_a_result_keeps_its_frozen_weights_if_the_module_or_the_file_changes(copied_bytes, tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.runs.trained.model_files.COPIED_BYTES", copied_bytes)
@@ -86,8 +84,6 @@ def test_an_initial_file_needs_one_name_of_a_tied_weight(tmp_path):
         run(tied(0), initial=tmp_path / "biases")
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("is_trained", "layer"), [(True, nn.Dropout()), (False, nn.Dropout()), (True, nn.Tanh())])
 def test_trained_parts_in_evaluation_mode_are_named_if_the_mode_matters(is_trained, layer, tmp_path):
     loaded = nn.Sequential(nn.Linear(4, 6), layer).eval().requires_grad_(is_trained)
@@ -96,8 +92,6 @@ def test_trained_parts_in_evaluation_mode_are_named_if_the_mode_matters(is_train
     assert is_named == (is_trained and isinstance(layer, nn.Dropout))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "stacked", "exact"])
 def test_lora_changes_attention_the_chosen_layers_and_the_whole_head(merge):
     torch.manual_seed(0)

@@ -111,14 +111,12 @@ def simulate(order: tuple[str, str], **more: Any) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=3), clients=2, cohort=2, **more)
 
 
-@pytest.mark.repeats
 def test_a_run_does_not_depend_on_the_order() -> None:
     one, other = simulate(("body", "out")), simulate(("out", "body"))
     assert set(other.summary["initial_in_model"]) == OUT
     torch.testing.assert_close(dict(one.model), dict(other.model), rtol=0, atol=1e-6)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("order", [("body", "out"), ("out", "body")])
 def test_an_old_checkpoint_resumes_only_with_the_same_head(
     order: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -70,7 +70,6 @@ def test_a_run_keeps_its_commit_when_the_branch_moves():
         long.predict(["good film"])
 
 
-@pytest.mark.slow
 @needs("flwr")
 def test_the_nodes_and_the_restarted_server_of_a_deployment_keep_the_commit(tmp_path):
     settings = ("problem=classification", *RUN.split(), *SHORT.split(), "rounds=2")
@@ -109,7 +108,6 @@ def hub(monkeypatch):
         server.shutdown()
 
 
-@pytest.mark.slow
 def test_a_failed_download_is_not_taken_for_a_missing_file(hub):
     hub[:] = 503, ""
     with pytest.raises(ConfigError, match=r"download of preprocessor_config\.json failed"):
@@ -118,7 +116,6 @@ def test_a_failed_download_is_not_taken_for_a_missing_file(hub):
     assert image_settings(NAME, OLD) == {}
 
 
-@pytest.mark.slow
 def test_a_file_that_is_unknown_offline_gets_a_warning_and_a_damaged_one_an_error(caplog):
     warn_once.cache_clear()
     assert image_settings(NAME, OLD) == {}
@@ -128,7 +125,6 @@ def test_a_file_that_is_unknown_offline_gets_a_warning_and_a_damaged_one_an_erro
         image_settings(NAME, OLD)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("status", [401, 403])
 def test_a_gated_model_gets_its_own_message(hub, status):
     hub[:] = status, "GatedRepo"
@@ -138,7 +134,6 @@ def test_a_gated_model_gets_its_own_message(hub, status):
         load("AutoConfig", "someone/gated")
 
 
-@pytest.mark.slow
 def test_a_run_asks_transformers_for_no_kernels_of_the_hub(monkeypatch):
     from transformers import PreTrainedModel
 
@@ -151,7 +146,6 @@ def test_a_run_asks_transformers_for_no_kernels_of_the_hub(monkeypatch):
     assert set(asked) == {False}
 
 
-@pytest.mark.slow
 def test_kernels_that_a_users_model_got_by_default_are_switched_off():
     class Kernelized(nn.Linear):
         """Has the attributes of a model of transformers 5.27, which is newer than the pinned release."""

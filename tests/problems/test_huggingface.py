@@ -70,7 +70,6 @@ def assembled(kind, settings="", out="run"):
     return Assembly(*compose_run(last_of_each(f"{BY_NAME[kind]} {SHORT} {settings} out={out}"), Path.cwd()))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "gpt2", "resnet"])
 def test_an_unwrapped_model_trains_as_in_a_plain_loop(kind):
     model, clients = without_dropout(tiny_model(kind)), TwoClients(kind)
@@ -84,14 +83,12 @@ def test_an_unwrapped_model_trains_as_in_a_plain_loop(kind):
     assert not any("transformers" in name for name in run.manifest["own_code"])
 
 
-@pytest.mark.repeats
 def test_adapters_around_a_loaded_model_train_with_its_dropout():
     clients, model = TwoClients("bert"), with_adapters(tiny_model("bert"), "bert")
     as_loaded = hashes(clients.run(model))
     assert as_loaded == hashes(clients.run(model.train())) != hashes(clients.run(without_dropout(model)))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("kind", "settings", "trained"),
     [
@@ -139,7 +136,6 @@ def test_the_written_folder_has_the_trained_model(kind, settings, trained):
     fedsim.runs.storage.directory.check_free(Path("run"), overwrite=True)  # all files count as the run's
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "settings"), [("bert", "model.lora=2"), ("gpt2", "strategy=fedit"), ("resnet", "")])
 def test_a_resumed_run_has_the_same_hashes(kind, settings, tmp_path):
     def run(out, **more):
@@ -148,7 +144,6 @@ def test_a_resumed_run_has_the_same_hashes(kind, settings, tmp_path):
     assert hashes(interrupted(run, tmp_path / "stopped", lambda sim: sim.version == 1)) == hashes(run("whole"))
 
 
-@pytest.mark.slow
 def test_a_run_continues_from_adapters_only_with_their_own_model():
     first = assembled("bert", "model.lora=2").run()
     settings = "model.lora=2 seed=1 initial=run/model.safetensors"
@@ -169,13 +164,11 @@ def test_images_are_standardised_as_in_the_training_of_the_model():
         assert torch.allclose(assembly.problem.test_x, expected, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_a_deployment_trains_the_model_of_its_simulation(tmp_path):
     grid = grid_of(tmp_path, "problem=classification", *BY_NAME["bert"].split(), "model.lora=2", "local.steps=2")
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "exact"])
 @pytest.mark.parametrize(("kind", "layers"), [("bert", ["query", "value"]), ("gpt2", ["c_attn"])])
 def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):
@@ -208,7 +201,6 @@ def test_a_round_of_a_lora_strategy_is_that_of_peft(kind, layers, merge):
     assert largest_difference(run, expected) < 1e-5 < 1e-3 < largest_difference(run, model)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("settings", "rate"),
     [
@@ -226,7 +218,6 @@ def test_the_default_rate_suits_what_is_trained(settings, rate):
     assert own_rate.uses_sgd == ("optimizer" not in settings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "of_model", "of_strategy"),
     [
@@ -245,7 +236,6 @@ def test_methods_that_merge_adapters_take_the_rank_of_the_model(strategy, of_mod
     assert hashes(first) == hashes(assembled("bert", f"strategy={strategy} {of_strategy}").run())
 
 
-@pytest.mark.slow
 def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
     warnings = []
     monkeypatch.setattr("transformers.modeling_utils.logger.warning_once", warnings.append)
@@ -253,7 +243,6 @@ def test_a_language_model_trains_without_a_warning_of_transformers(monkeypatch):
     assert warnings == []
 
 
-@pytest.mark.slow
 def test_the_model_of_a_finished_run_is_freed_at_once_or_by_loading_a_large_one(monkeypatch):
     build, weights = HuggingFace.build, []
 
@@ -288,7 +277,6 @@ def error_line(capfd, settings, kind="bert"):
     return line
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -351,15 +339,13 @@ def test_code_of_a_model_runs_only_if_it_is_trusted(capfd):
         reject_foreign_code(Path("run"), assembled("bert", "model.trust_remote_code=true").config)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_hashes():
     on_ray = assembled("gpt2", "model.lora=2 pool=ray pool.workers=1", "on_ray").run()
     assert hashes(on_ray) == hashes(assembled("gpt2", "model.lora=2").run())
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_a_real_model_loads_by_name_and_trains_as_in_a_plain_loop():
     import transformers as hf
 

@@ -124,8 +124,6 @@ def convolved(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", KEPT)
 def test_each_example_passes_the_backbone_once(
     name: str, convolved: list[int], monkeypatch: pytest.MonkeyPatch
@@ -138,8 +136,6 @@ def test_each_example_passes_the_backbone_once(
     assert_as_without(KEPT[name], run)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", NOT_KEPT)
 def test_features_that_may_change_are_not_kept(reason: str) -> None:
     run, remarks = simulate(NOT_KEPT[reason])
@@ -155,7 +151,6 @@ class Scaled(Net):
         return self.head(self.body(SETTINGS["scale"] * x))
 
 
-@pytest.mark.repeats
 def test_features_follow_a_global_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     def observer(sim: Any) -> None:
         monkeypatch.setitem(SETTINGS, "scale", 1.0 + sim.round % 2)
@@ -171,7 +166,6 @@ class Noisy(list):
         return x + 0.1 * torch.randn(()), y
 
 
-@pytest.mark.slow
 def test_augmentation_excludes_kept_features_and_the_log_says_so(tmp_path: Path) -> None:
     pairs = list(zip(X, Y.tolist(), strict=True))
     flipped = fedsim.Dataset(X[:50], Y[:50], X[50:], Y[50:], 3, augment=("flip",))
@@ -187,7 +181,6 @@ def test_augmentation_excludes_kept_features_and_the_log_says_so(tmp_path: Path)
         assert_as_without(KEPT["two parts"], run, data)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("local", [fedsim.LocalSGD(batch_size=7, momentum=0.5), fedsim.LocalSGD(batch_size=2, steps=2)])
 def test_memory_threads_and_a_resume_change_no_bit(local: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kept_features, "BLOCK", 5)
@@ -206,7 +199,6 @@ def test_memory_threads_and_a_resume_change_no_bit(local: Any, tmp_path: Path, m
         assert other.metrics.equals(expected.metrics)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Bert", "DistilBert", "Roberta"])
 def test_padded_texts_of_a_pretrained_model(kind: str) -> None:
     transformers = pytest.importorskip("transformers")

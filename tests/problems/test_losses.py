@@ -46,7 +46,6 @@ FIVE, ONE, FOUR = outputs(90, 5), outputs(90, 1), outputs(90, 4)
 NUMBERS, PAIRS = outputs(90), outputs(90, 2)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("name", "made", "targets", "expected"),
     [
@@ -166,7 +165,6 @@ def problem_of(case: str, model: Any, **more: Any) -> Supervised:
     return kind(examples(y, given.get("targets", targets)), model, Iid(), **given)
 
 
-@pytest.mark.repeats_except(5)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("model", [Logistic(), Mlp(4)])
 def test_gradients_are_autograds(case: str, model: Any) -> None:
@@ -183,8 +181,6 @@ def test_gradients_are_autograds(case: str, model: Any) -> None:
         assert found == pytest.approx(float(loss(module(problem.test_x), problem.test_y)), rel=1e-5)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("rule", [*RULES, "scaffold"])
 def test_every_rule_descends_the_loss_on_every_path(case: str, rule: str) -> None:
@@ -216,7 +212,6 @@ def test_every_rule_descends_the_loss_on_every_path(case: str, rule: str) -> Non
         torch.testing.assert_close(other, models[0], rtol=0, atol=1e-6)
 
 
-@pytest.mark.repeats
 def test_fast_paths_are_taken_for_the_losses_that_they_know() -> None:
     taken = {}
     for case in CASES:
@@ -300,7 +295,6 @@ def test_a_loss_that_fails_in_an_evaluation_is_named(by_example: bool) -> None:
         measure_groups(torch.nn.Identity(), measures, [batch], [4])
 
 
-@pytest.mark.repeats
 def test_functions_are_named_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

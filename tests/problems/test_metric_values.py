@@ -69,7 +69,6 @@ RUNS = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", RUNS)
 def test_the_entries_of_a_mapping_are_the_columns_of_separate_metrics(kind, caplog):
     strategy, settings, more = RUNS[kind]
@@ -101,7 +100,6 @@ def test_a_direction_of_no_entry_is_rejected():
         prepared(both, better={"eror": "smaller"})
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("tried", [1, 500])  # with one example, the trial finds the entry of one class
 def test_a_group_without_an_entry_has_no_number(tried, monkeypatch, tmp_path):
     monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", tried)
@@ -119,7 +117,6 @@ def test_a_group_without_an_entry_has_no_number(tried, monkeypatch, tmp_path):
     assert run.metrics["personal_recall_3"].iloc[-1] == run.clients["recall_3"].max()
 
 
-@pytest.mark.repeats
 def test_a_run_with_a_mapping_is_resumed(tmp_path):
     def run(**more):
         return simulate(FedAvg(), problem(metrics=[recall, both]), 3, **more)
@@ -128,7 +125,6 @@ def test_a_run_with_a_mapping_is_resumed(tmp_path):
     pd.testing.assert_frame_equal(resumed.metrics, run().metrics, check_exact=True)
 
 
-@pytest.mark.repeats
 def test_the_nested_report_of_scikit_learn_gives_columns():
     def report(outputs, targets):
         return sk.classification_report(targets, outputs.argmax(1), output_dict=True, zero_division=0)
@@ -140,7 +136,6 @@ def test_the_nested_report_of_scikit_learn_gives_columns():
     assert [found[each] for each in columns] == pytest.approx([*map(expected.get, named.metrics), 15])
 
 
-@pytest.mark.slow
 def test_a_collection_of_torchmetrics_gives_columns():
     torchmetrics = pytest.importorskip("torchmetrics")
     options = {"task": "multiclass", "num_classes": 4}
@@ -209,7 +204,6 @@ def test_a_result_that_is_no_column_is_rejected_before_the_run(metric, examples,
         prepared({"both": both, "own": metric, "auc": "auc"}, examples)
 
 
-@pytest.mark.slow
 def test_a_search_follows_the_first_entry(tmp_path, monkeypatch, capsys):
     pytest.importorskip("optuna")
     monkeypatch.chdir(tmp_path)

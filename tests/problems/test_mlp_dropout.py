@@ -31,7 +31,6 @@ def test_training_drops_the_share_of_hidden_units_and_evaluation_none() -> None:
     assert (ratios == 0).float().mean().item() == pytest.approx(0.25, abs=0.08)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("batch_norm", [False, True])
 def test_dropout_changes_the_model_but_the_size_of_groups_does_not(batch_norm: bool) -> None:
     alone = trained(Mlp([6, 6], batch_norm, dropout=0.5), group=1)

@@ -87,7 +87,6 @@ class Functional:
         return x
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("groups", [2, 64])
 def test_resnet_agrees_with_a_second_computation(groups):
     torch.manual_seed(4)
@@ -165,7 +164,6 @@ def test_gradients_reach_every_parameter_and_there_are_no_buffers(model):
     assert list(module.buffers()) == []
 
 
-@pytest.mark.repeats
 def test_a_resnet_answers_for_an_image_whatever_else_is_in_the_batch():
     torch.manual_seed(6)
     module = ResNet18Gn().build((1, 8, 8), 3).double()
@@ -174,7 +172,6 @@ def test_a_resnet_answers_for_an_image_whatever_else_is_in_the_batch():
         torch.testing.assert_close(module(x)[:2], module(x[:2]), rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.repeats
 def test_lenet_learns_through_a_whole_run():
     """Bright squares on the left or on the right."""
     generator = torch.Generator().manual_seed(7)

@@ -128,7 +128,6 @@ def body_and_head() -> nn.Module:
     return nn.Sequential(body.requires_grad_(False).eval(), nn.Linear(8, 3))
 
 
-@pytest.mark.repeats
 def test_a_frozen_body_stays_in_evaluation_mode_and_is_saved_with_the_model(tmp_path: Path) -> None:
     problem = fedsim.Classification(data(), body_and_head, Iid())
     local, stop = fedsim.LocalSGD(lr=0.5), fedsim.Stop(rounds=30)
@@ -153,7 +152,6 @@ def test_a_module_in_evaluation_mode_as_a_whole_is_trained_in_training_mode() ->
     assert not torch.equal(first, second)
 
 
-@pytest.mark.repeats
 def test_a_model_in_half_precision_is_evaluated_on_the_clients_examples() -> None:
     problem = fedsim.Classification(
         data(), lambda: Logistic().build((6,), 3).to(torch.bfloat16), Iid(), client_test=0.3

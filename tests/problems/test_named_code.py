@@ -54,7 +54,6 @@ def test_so_are_those_of_a_file_to_which_the_configuration_refers(tmp_path):
         reject_named_code(str(tmp_path), None)
 
 
-@pytest.mark.slow
 def test_what_peft_saves_for_its_methods_is_accepted(tmp_path):
     import peft
 
@@ -69,7 +68,6 @@ def test_what_peft_saves_for_its_methods_is_accepted(tmp_path):
     assert rejected == []
 
 
-@pytest.mark.slow
 def test_a_run_of_another_person_imports_nothing(tmp_path, monkeypatch):
     monkeypatch.chdir(save_inputs(tmp_path))
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])  # as in a notebook

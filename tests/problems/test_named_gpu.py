@@ -60,7 +60,6 @@ KINDS: dict[str, Callable[[Place], dict[str, Any]]] = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("subject", KINDS)
 def test_the_remedy_is_named_and_helps(subject: str) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -70,7 +69,6 @@ def test_the_remedy_is_named_and_helps(subject: str) -> None:
     assert simulate(**KINDS[subject](lambda x: x.device)).finished
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "model", [Calling(lambda x: x.cuda()), Calling(lambda x: x + torch.ones(4, device="cuda:0")), Moving(4, 3)]
 )
@@ -79,13 +77,11 @@ def test_other_ways_to_name_a_gpu_even_a_missing_one(model: nn.Module) -> None:
         simulate(model)
 
 
-@pytest.mark.repeats
 def test_wrong_shapes_are_still_blamed_if_the_model_also_uses_a_gpu() -> None:
     with pytest.raises(ConfigError, match="cannot take examples of shape"):
         simulate(Calling(lambda x: x.to(DEVICE).cpu()[:, :2]))
 
 
-@pytest.mark.slow
 def test_a_loss_may_return_its_value_on_the_gpu() -> None:
     moving = simulate(network(), problem={"loss": lambda x, y: functional.cross_entropy(x.to(DEVICE), y.to(DEVICE))})
     assert moving.metrics["loss"].tolist() == pytest.approx(simulate(network()).metrics["loss"].tolist(), abs=1e-5)

@@ -109,7 +109,6 @@ def test_gradient_step_and_statistics_are_those_of_autograd_in_float64(make, nor
     close(stepped, x - 0.1 * expected)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("norm", ["batch", "group"])
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_in_half_precision_the_gradient_is_that_of_autograd_up_to_rounding(dtype, norm):
@@ -258,7 +257,6 @@ CASES = {
 }
 
 
-@pytest.mark.repeats_except(4)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 1e-4)])
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_has_the_model_metrics_and_times_of_autograd(case, dtype, tolerance, monkeypatch):
@@ -287,7 +285,6 @@ def interrupt(rounds, sim):
         raise Interrupted("test", signal.SIGINT)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("began_with_autograd", [True, False])
 def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_autograd, tmp_path, monkeypatch):
     problem, fast = problem_of(), run(problem_of())
@@ -307,7 +304,6 @@ def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_autograd, 
     assert hashes(run(problem)) == hashes(fast)  # the object keeps nothing of the resume
 
 
-@pytest.mark.slow
 def test_nodes_have_the_bits_of_a_simulation(tmp_path):
     grid = grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "rounds=2")
     found = deployed(grid)
@@ -315,7 +311,6 @@ def test_nodes_have_the_bits_of_a_simulation(tmp_path):
     assert difference(found.model, simulated(grid, (0.0, 0.0, 0.0)).model) == 0
 
 
-@pytest.mark.slow
 def test_nodes_go_on_by_autograd_if_the_deployment_began_with_it(tmp_path, monkeypatch):
     from fedsim.flower.node.learner import _build_learner
 
@@ -331,7 +326,6 @@ def test_nodes_go_on_by_autograd_if_the_deployment_began_with_it(tmp_path, monke
     assert difference(resumed.model, expected.model) == 0
 
 
-@pytest.mark.slow
 def test_an_older_node_joins_a_deployment_that_goes_on_by_autograd(tmp_path, monkeypatch):
     grid = use_releases(grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "rounds=2"), "0.8.0")
     with monkeypatch.context() as earlier:

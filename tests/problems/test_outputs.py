@@ -44,8 +44,6 @@ def trained(form: str, out: Path | None = None, **settings: Any) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=2), clients=2, cohort=2, out=out)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("form", "output"),
     [("pair", 0), ("list", -1), ("mapping", "out"), ("named", "scores"), ("single", None), ("auxiliary", 1)],

@@ -21,7 +21,6 @@ def loss_of(model, clients):
         return float(model.eval()(**clients.collate(clients.examples[:4])).loss)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "settings", "of_peft"),
     [
@@ -50,7 +49,6 @@ def test_the_folder_and_the_state_dict_have_the_whole_change(kind, settings, of_
     assert loss_of(model, clients) == pytest.approx(last, rel=1e-5)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [{"merge": "exact"}, {"merge": "stacked", "ranks": [1, 3]}])
 def test_peft_gives_the_layers_the_rank_and_alpha(settings):
     clients, plain = TwoClients("bert"), without_dropout(tiny_model("bert"))
@@ -67,7 +65,6 @@ def test_peft_gives_the_layers_the_rank_and_alpha(settings):
     assert largest_difference(expected, adapted.merge_and_unload()) < 1e-6 < 1e-3 < largest_difference(expected, plain)
 
 
-@pytest.mark.slow
 def test_a_problem_trains_its_adapters_again_in_a_later_run():
     clients, model = TwoClients("bert"), with_adapters(tiny_model("bert"), "bert")
     data = fedsim.Dataset.from_examples(clients.examples, clients.examples[:4], collate=clients.collate)
@@ -77,7 +74,6 @@ def test_a_problem_trains_its_adapters_again_in_a_later_run():
     assert hashes(simulate(LoRA(), used)) == hashes(simulate(LoRA(), new))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_peft", "line"),
     [({"use_dora": True}, "use_dora=True"), ({"target_modules": ["word_embeddings"]}, "on a layer Embedding")],

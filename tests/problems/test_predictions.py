@@ -62,8 +62,6 @@ SINGLE_OUTPUTS: dict[str, tuple[Callable[[Tensor, Tensor], Tensor], list[nn.Modu
 }  # fmt: skip
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", SINGLE_OUTPUTS)
 @pytest.mark.parametrize("targets", ["classes", "multilabel"])
 def test_a_single_output_is_compared_with_the_threshold_of_the_loss(case: str, targets: str) -> None:
@@ -84,8 +82,6 @@ def test_a_single_output_for_ordered_classes_is_rounded() -> None:
     assert last.accuracy == pytest.approx(float((outputs[:, 0].round().clamp(0, 2) == y).double().mean()))
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("positions", [2, 3])
 @pytest.mark.parametrize("axis", [1, 2])
 def test_the_classes_of_sequences_are_along_the_axis_that_the_loss_takes(positions: int, axis: int) -> None:
@@ -105,7 +101,6 @@ def test_outputs_that_are_no_predictions_are_not_broadcast() -> None:
         trained(problem, linear(1))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("y", "targets"), [(TWO, "classes"), (LABELS, "multilabel")])
 def test_robust_accuracy_without_a_change_is_the_accuracy(y: Tensor, targets: str) -> None:
     module = linear(y[0].numel())
@@ -121,7 +116,6 @@ def mean_output(outputs: Tensor, targets: Tensor) -> float:
     return float(outputs.numpy().mean())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_metrics_of_classes_are_precise_in_half_precision(dtype: torch.dtype) -> None:
     module = linear(1).to(dtype)

@@ -92,7 +92,6 @@ def test_train_validation_and_test_are_disjoint_and_complete() -> None:
 PARTITIONS = [Iid(), Dirichlet(0.3), Shard(2), Sampled(15)]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("partition", PARTITIONS)
 def test_clients_hold_what_the_partition_gave_them(partition: Partition) -> None:
     data = small()
@@ -120,7 +119,6 @@ def test_client_table_counts_classes(partition: Partition) -> None:
         assert sum(counts) == table["samples"][client] == len(held)
 
 
-@pytest.mark.repeats
 def test_client_table_draws_nobody() -> None:
     problem = prepared(1_000_000, partition=Sampled(7))
     table = problem.client_table()
@@ -134,7 +132,6 @@ def test_examples_are_kept_once() -> None:
     assert prepared(data=data).train_x.data_ptr() == data.train_x.data_ptr()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("partition", PARTITIONS)
 def test_whose_turn_it_was_does_not_show(partition: Partition) -> None:
     problem = prepared(partition=partition)
@@ -395,7 +392,6 @@ def test_wrong_arguments_are_refused() -> None:
         prepared(data=small(1), clients=1)
 
 
-@pytest.mark.repeats
 def test_plain_gradient_descent_learns_real_images() -> None:
     # A sign or scale error in the gradient, or labels that do not belong to their images, would show here.
     problem = Classification(model=Logistic())

@@ -69,7 +69,6 @@ def test_precision_of_labels_and_of_positions_equals_scikit_learn() -> None:
     assert METRICS["precision"](logits, tags) == pytest.approx(expected)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("labels", "given", "positive"),
     [
@@ -96,7 +95,6 @@ def test_the_positive_class(labels, given, positive) -> None:
     assert f"positive class {positive}" in run.describe()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("loss", ["cross_entropy", "binary"])
 def test_balanced_weights_find_the_class_that_was_never_predicted(loss: str) -> None:
     plain, balanced = (run_of(problem_of(loss=loss, class_weights=each)) for each in (None, "balanced"))
@@ -108,7 +106,6 @@ def test_balanced_weights_find_the_class_that_was_never_predicted(loss: str) -> 
     assert plots.calibration(balanced).lines[-1].get_xydata() == pytest.approx(np.c_[predicted, observed], abs=1e-6)
 
 
-@pytest.mark.repeats
 def test_privacy_does_not_cover_the_counts_of_classes() -> None:
     run = run_of(problem_of(class_weights="balanced"), rounds=1, privacy=fedsim.ExampleNoise())
     assert "pooled class weights" in run.guarantee.not_covered
@@ -154,7 +151,6 @@ def test_wrong_settings_are_named(settings) -> None:
         problem_of(**settings).prepare(2, Randomness(0))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("share", "warns"), [(0.38, False), (0.3, True)])
 def test_class_weights_are_advised_only_for_imbalanced_data(share: float, warns: bool, caplog) -> None:
     x, y = np.zeros((400, 2)), (np.arange(400) < 400 * share).astype(int)

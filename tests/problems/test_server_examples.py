@@ -58,7 +58,6 @@ def test_a_share_is_no_clients_and_no_validation_example(grouped):
         assert {row // 4 for row in parts[0]}.isdisjoint(row // 4 for row in set.union(*parts[1:]))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("model", [small, Normed])
 def test_outputs_loss_and_gradient_are_those_of_the_module(model):
     made = problem(model, server_examples=0.3)
@@ -105,7 +104,6 @@ LOSSES = {  # the positions of an example, the problem's settings, and the loss 
 }
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("kind", LOSSES)
 def test_loss_and_gradient_do_not_depend_on_the_batches(kind, monkeypatch):
     monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
@@ -130,7 +128,6 @@ def test_loss_and_gradient_do_not_depend_on_the_batches(kind, monkeypatch):
         torch.testing.assert_close(torch.autograd.grad(fed.server_examples.loss(model), model)[0], gradient)
 
 
-@pytest.mark.repeats
 def test_the_clock_counts_the_passes_for_a_loss_of_all_outputs_once(monkeypatch):
     monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 4)
     system = fedsim.System(ConstantCompute(1e-9, server_gflops=1e-6))
@@ -140,7 +137,6 @@ def test_the_clock_counts_the_passes_for_a_loss_of_all_outputs_once(monkeypatch)
     assert len({run.totals["time"] for run in runs}) == 1
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("labels", [True, False])
 def test_a_file_is_encoded_like_the_data(labels, tmp_path):
     made = from_table(tmp_path, table(tmp_path / "public.csv", 30, 7, labels))
@@ -157,7 +153,6 @@ def test_a_file_is_encoded_like_the_data(labels, tmp_path):
             fed.server_examples.loss(fed.model)
 
 
-@pytest.mark.repeats
 def test_a_file_cannot_bring_test_or_validation_rows(tmp_path):
     made = from_table(tmp_path, table(tmp_path / "copy.csv", 200))
     assert len(federation(made).server_examples) == 200 - len(made.test_y) - len(made.val_y)
@@ -165,7 +160,6 @@ def test_a_file_cannot_bring_test_or_validation_rows(tmp_path):
         federation(from_table(tmp_path, str(tmp_path / "data.csv")))
 
 
-@pytest.mark.repeats
 def test_a_file_in_the_folder_of_the_data_must_be_none_of_its_parts(tmp_path):
     _, test, public = (table(tmp_path / f"{name}.csv", 60, seed) for seed, name in enumerate(("train", "test", "p")))
     data = TableFile(str(tmp_path))
@@ -174,7 +168,6 @@ def test_a_file_in_the_folder_of_the_data_must_be_none_of_its_parts(tmp_path):
         federation(fedsim.Classification(data, small, Iid(), server_examples=test))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("labels", [True, False])
 def test_copies_of_lazy_test_images_are_left_out(labels, tmp_path):
     for part, values in (("data/train", range(40)), ("data/test", range(40, 50)), ("public", range(45, 60))):
@@ -195,7 +188,6 @@ def test_rows_that_the_server_skips_for_their_label_get_a_warning(tmp_path, capl
     assert f"problem.server_examples={path}: left out: 10 rows without a label" in caplog.text
 
 
-@pytest.mark.repeats
 def test_a_run_is_not_resumed_with_another_file(tmp_path):
     public = table(tmp_path / "public.csv", 30, 7)
 
@@ -231,7 +223,6 @@ def test_the_servers_work_takes_the_time_of_its_flops():
         simulate(FedAvg(), problem(), system=fedsim.System(ConstantCompute(server_gflops=1)))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("numbered", [False, True])
 def test_numbers_in_place_of_class_names_get_a_warning(numbered, tmp_path, caplog):
     frame = pd.read_csv(path := table(tmp_path / "public.csv", 30, 7))

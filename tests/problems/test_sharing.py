@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from support import hashes, interrupted
 from support.deployed import difference, simulated
-from support.every_strategy import QUICK, assembled
+from support.every_strategy import NAMES, assembled
 from support.grids import IMAGES, deployed, grid_of
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -87,7 +87,6 @@ def by_hand(module: nn.Module, rows: Any, steps: int, lr: float = 0.1) -> dict[s
 STATISTICS = ("1.running_mean", "1.running_var")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "kind",
     [
@@ -110,7 +109,6 @@ def test_one_client_with_batch_norm_is_plain_gradient_descent(kind: Any) -> None
     with_norm().load_state_dict(run.model)
 
 
-@pytest.mark.repeats
 def test_the_server_averages_running_statistics_with_its_weights() -> None:
     problem = problem_of()
     run = simulate(FedAvg(fedsim.LocalSGD(batch_size=None, steps=2), server_lr=0.5), problem, 1)
@@ -126,9 +124,7 @@ EXTRAPOLATE = {"dpsgd": "D-PSGD", "rerce": "RERCE-Fed", "rerce_clu": "RERCE-Fed"
 """Strategies whose formulas could make a variance negative."""
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", NAMES)
 def test_every_strategy_averages_statistics_or_rejects_them(name: str, tmp_path: Path) -> None:
     """Batches are normalised, so every client's running mean and variance stay within those of single examples."""
     options = {
@@ -206,7 +202,6 @@ def test_what_cannot_be_averaged_is_refused_in_one_line() -> None:
             simulate(strategy, problem_of(**more), **way)
 
 
-@pytest.mark.repeats
 def test_compression_leaves_running_statistics_as_they_are() -> None:
     models, runs = [], []
     for compression in (None, TopK(share=0.1, direction="both", feedback="none")):
@@ -231,7 +226,6 @@ class Split(nn.Module):
         return torch.cat([x * self.u, (self.h - self.u).expand(len(x), 1)], 1)
 
 
-@pytest.mark.slow
 def test_private_heads_have_the_known_fixed_point() -> None:
     a, b, c = torch.tensor([1.0, 2, 4]).sqrt(), torch.tensor([0.0, 3, 6]), torch.tensor([-1.0, 0, 4])
     x, y = a[:, None].repeat(3, 1), torch.stack([a * b, c], 1).repeat(3, 1)  # one example for test
@@ -252,7 +246,6 @@ def test_private_heads_have_the_known_fixed_point() -> None:
     assert found["h"][1] == pytest.approx({0: 23 / 7, 1: 30 / 7, 2: 58 / 7}, abs=1e-3)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("settings", [{"private": "head"}, {"private": "norms", "buffers": "local"}])
 def test_fedper_and_fedbn_are_what_their_papers_say(settings: dict[str, str]) -> None:
     """A module for each client, of which the server averages the shared tensors: 3 rounds of 2 steps."""
@@ -276,7 +269,6 @@ def test_fedper_and_fedbn_are_what_their_papers_say(settings: dict[str, str]) ->
             torch.testing.assert_close(run.model[name], state[name], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.repeats
 def test_own_models_are_saved_and_a_run_can_start_from_one(tmp_path: Path) -> None:
     """They load strictly, and a new run begins with their private layers at all clients."""
     states, saving = Kept(), fedsim.CheckpointSchedule(own_models=True)
@@ -298,7 +290,6 @@ def test_own_models_are_saved_and_a_run_can_start_from_one(tmp_path: Path) -> No
         assert started.metrics["loss"].iloc[0] == pytest.approx(np.mean(means))
 
 
-@pytest.mark.repeats
 def test_a_trained_torch_model_is_a_start_whatever_its_counters_say(tmp_path: Path) -> None:
     module = with_norm().train()
     module(data().train_x)
@@ -316,7 +307,6 @@ def test_clients_without_models_of_their_own_have_none_to_save(tmp_path: Path) -
             simulate(FedAvg(local), problem_of(), checkpoint=fedsim.CheckpointSchedule(own_models=True), **more)
 
 
-@pytest.mark.slow
 def test_a_report_shows_the_worst_tenth(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = simulate(FedAvg(), problem_of(private="head"), out=tmp_path / "run")
     assert main(["report", str(tmp_path / "run"), "--format", "csv"]) == 0
@@ -324,7 +314,6 @@ def test_a_report_shows_the_worst_tenth(tmp_path: Path, capsys: pytest.CaptureFi
     assert float(row["final_worst_tenth"]) == run.metrics["accuracy_worst"].iloc[-1] == min(run.clients["accuracy"])
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_fedrep_trains_the_head_first_and_then_the_body(momentum: float) -> None:
     """One client, so that the server changes nothing; torch's own optimizer on one part after the other."""
@@ -344,7 +333,6 @@ def test_fedrep_trains_the_head_first_and_then_the_body(momentum: float) -> None
         torch.testing.assert_close(run.model[name], module.state_dict()[name], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kernel", ["native", "torch"])
 def test_everything_private_is_local_training(kernel: str) -> None:
     """Each client alone, with its own copy of the model, trains with the same batches."""
@@ -391,8 +379,6 @@ def fill(own: Tensor, name: str, problem: Any, run: fedsim.Run, private: Tensor,
     return place + own.numel()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("settings", "shared"),
     [
@@ -421,7 +407,6 @@ def test_only_shared_parts_travel_and_metrics_are_those_of_the_clients_own_model
     assert run.clients["accuracy"].tolist() == pytest.approx(own)
 
 
-@pytest.mark.repeats
 def test_private_parts_follow_their_own_gradient_where_shared_ones_follow_a_common_one() -> None:
     """FedAMD only measures in its first round, so that its second one trains heads as the first one of FedAvg does."""
     heads, local = [], fedsim.LocalSGD(batch_size=None, steps=1)
@@ -467,7 +452,6 @@ class Watching(nn.Module):
         return logits
 
 
-@pytest.mark.repeats
 def test_what_is_no_shared_parameter_changes_no_bit_of_those_that_are() -> None:
     def trained(part: str, **more: str) -> Tensor:
         strategy = Scaffold(fedsim.LocalSGD(momentum=0.9, prox=0.1), server=fedsim.Adam())
@@ -479,7 +463,6 @@ def test_what_is_no_shared_parameter_changes_no_bit_of_those_that_are() -> None:
     assert torch.equal(trained("spare", private="spare"), plain)
 
 
-@pytest.mark.repeats
 def test_a_resumed_run_ends_with_the_same_bits(tmp_path: Path) -> None:
     def run(**more: Any) -> fedsim.Run:
         strategy = FedBuff(fedsim.LocalSGD(momentum=0.5), buffer_size=2)
@@ -490,7 +473,6 @@ def test_a_resumed_run_ends_with_the_same_bits(tmp_path: Path) -> None:
     assert resumed.clients.equals(whole.clients)
 
 
-@pytest.mark.repeats
 def test_stacks_give_the_bits_of_single_tasks() -> None:
     """A private head of a model that is trained in stacks."""
     runs = [simulate(FedAvg(), problem_of(Mlp(5), private="head"), 3, InlinePool(group=group)) for group in (1, 4)]
@@ -501,10 +483,8 @@ def pinball(outputs: Tensor, targets: Tensor) -> Tensor:
     return cross_entropy(outputs, targets, reduction="none").sqrt()
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("no_task_is_short")
-@pytest.mark.long
 def test_ray_gives_the_hash_of_the_inline_run() -> None:
     from fedsim.pool.ray import RayPool
 
@@ -515,7 +495,6 @@ def test_ray_gives_the_hash_of_the_inline_run() -> None:
     assert len(hashes) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -533,7 +512,6 @@ def test_nodes_of_a_deployment_send_running_statistics(tmp_path: Path, settings:
     assert run.summary["up_bytes"] == prediction.summary["up_bytes"]
 
 
-@pytest.mark.repeats
 def test_clients_with_models_of_their_own_are_simulated_only(tmp_path: Path) -> None:
     grid = grid_of(tmp_path, *IMAGES, "problem.private=head", "problem.client_test=0.2")
     with pytest.raises(ConfigError, match=r"^problem\.private: .* needs a simulation: fedsim run$"):

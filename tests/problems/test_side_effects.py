@@ -23,7 +23,6 @@ def test_ordinary_code_passes_in_any_combination() -> None:
     assert effect_of(*PURE.values()) == ""
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("place", PLACES)
 def test_effects_are_found_on_every_branch(place: str) -> None:
     found = {name: effect_of((made, place.format(line))) for name, (made, line) in EFFECTS.items()}

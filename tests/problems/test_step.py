@@ -324,7 +324,6 @@ def test_a_training_step_that_is_not_called_gets_a_warning(caplog):
     assert "Lit.training_step is not called" in warnings_in(caplog)[0]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["fedavg", "fedau", "dfedsam_mgs", "fedadmm", "afa_cd", "fedcompass", "scaffold_m"])
 def test_the_main_methods_train_by_a_step_as_by_a_loss(name, tmp_path):
     def model_of(*settings):
@@ -369,7 +368,6 @@ def test_nodes_with_their_own_items_report_the_numbers_of_the_step(tmp_path, own
     assert run.metrics["personal_kl"].iloc[-1] == pytest.approx(run.metrics["kl"].iloc[-1])
 
 
-@pytest.mark.slow
 def test_a_study_tunes_by_the_loss(tmp_path):
     settings = {"problem": "step", "problem.step": own_step.step, "model": own_step.Vae, "data": own_step.data()}
     settings |= {"partition": "iid", "clients": 3, "cohort": 3}

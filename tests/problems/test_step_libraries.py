@@ -176,7 +176,6 @@ def test_a_step_that_fails_only_in_evaluation_mode_is_told_so():
         by_fedsim(problem_of(nn.Linear(3, 1), lambda model, batch: shrink(model, batch) if model.training else []))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("fault", ["graphs of all sizes", "slices of a mask", "left its mode", None])
 def test_a_stopped_run_of_0_10_is_marked_only_if_it_was_wrong(fault, tmp_path, caplog):
     def step(model, batch):

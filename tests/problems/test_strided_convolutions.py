@@ -15,7 +15,6 @@ from fedsim.data import Iid
 from fedsim.problems.gradients import layers
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("channels", "kernel", "stride", "is_safe"),
     [(1, 1, 2, False), (3, 1, (1, 2), False), (7, 1, 3, False), (16, 1, 2, True), (3, 1, 1, True), (3, 3, 2, True)],

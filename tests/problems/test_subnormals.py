@@ -60,7 +60,7 @@ def test_a_program_that_flushes_keeps_its_setting():
     "pool",
     [
         partial(InlinePool, threads=2, thread_safe=True),
-        pytest.param(RayPool, marks=[pytest.mark.slow, pytest.mark.long]),
+        RayPool,
     ],
 )
 def test_threads_and_workers_flush(pool, monkeypatch):

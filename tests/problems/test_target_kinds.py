@@ -116,7 +116,6 @@ def lazy():
     return fedsim.Dataset.from_examples(examples[:200], examples[200:], targets="soft")
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("data", "model", "loss"),
     [
@@ -140,7 +139,6 @@ def test_soft_labels_have_the_right_loss_accuracy_and_probabilities(soft, data, 
     np.testing.assert_allclose(run.predict(X[200:]).filter(like="probability"), logits.softmax(1), atol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_saved_run_predicts_the_soft_labels_of_a_table(soft, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = ["cat", "dog", "fox"]

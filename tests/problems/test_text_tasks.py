@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import pickle
 import shutil
-from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -108,17 +107,9 @@ def loaded(task, run, lora, **options):
     return model
 
 
-QUICK_ROUNDS = {("model.lora=2", "chat"), ("problem.micro_batch=3", "tags")}
-
-
 @pytest.mark.usefixtures("folder")
-@pytest.mark.parametrize(
-    ("settings", "task"),
-    [
-        case if case in QUICK_ROUNDS else pytest.param(*case, marks=pytest.mark.slow)
-        for case in product(["model.lora=2", "problem.micro_batch=3"], TASKS)
-    ],
-)
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("settings", ["model.lora=2", "problem.micro_batch=3"])
 def test_a_round_equals_a_plain_loop(task, settings):
     model = loaded(task, trained(task, f"{settings} local.lr=0", "start"), "lora" in settings)
     run, states = trained(task, settings), []
@@ -136,7 +127,6 @@ def test_a_round_equals_a_plain_loop(task, settings):
         torch.testing.assert_close(each, (states[0][name] + states[1][name]) / 2, atol=2e-6, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 @pytest.mark.parametrize("task", ["answers", "chat", "pairs"])
 def test_predict_answers_each_row_as_generate_does_alone(task):
@@ -156,7 +146,6 @@ def test_predict_answers_each_row_as_generate_does_alone(task):
         assert run.predict(given).prediction.tolist() == expected
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_a_model_learns_to_answer_and_to_stop():
     rows().assign(answer=lambda frame: frame.prompt.str[0].map({"a": "yes", "b": "no ab", "c": "c"})).to_csv("a.csv")
@@ -166,7 +155,6 @@ def test_a_model_learns_to_answer_and_to_stop():
     assert (table.prediction == table.answer).mean() > 0.75
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_predict_gives_each_word_the_tag_of_its_first_token():
     run = trained("tags", "model.lora=2")
@@ -180,7 +168,6 @@ def test_predict_gives_each_word_the_tag_of_its_first_token():
     assert set(long) <= set(TAGS)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_a_resumed_run_has_the_same_hashes(tmp_path):
     def run(out, **more):
@@ -190,7 +177,6 @@ def test_a_resumed_run_has_the_same_hashes(tmp_path):
     assert hashes(interrupted(run, tmp_path / "stopped", lambda sim: sim.version == 1)) == hashes(run("whole"))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_a_deployment_trains_the_tagger_of_its_simulation(tmp_path):
     words = f"problem=classification data=table data.path=rows partition=iid model=huggingface {TASKS['tags']}"
@@ -198,7 +184,6 @@ def test_a_deployment_trains_the_tagger_of_its_simulation(tmp_path):
     assert difference(deployed(grid).model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_a_pickled_problem_of_half_precision_has_the_same_gradient():
     model = HuggingFace("bert", lora=2, dtype="bfloat16")
@@ -209,7 +194,6 @@ def test_a_pickled_problem_of_half_precision_has_the_same_gradient():
     assert one.equal(other)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 @pytest.mark.parametrize("task", ["chat", "tags"])
 def test_adapters_of_a_model_in_half_precision_are_float32(task):
@@ -221,7 +205,6 @@ def test_adapters_of_a_model_in_half_precision_are_float32(task):
     assert len(run.predict(rows())) == len(rows())
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 @pytest.mark.parametrize(
     ("task", "settings", "message"),
@@ -243,7 +226,6 @@ def test_a_wrong_task_gets_one_line(task, settings, message, capfd):
     assert message in line
 
 
-@pytest.mark.slow
 @needs("transformers")
 @pytest.mark.parametrize(
     ("template", "expected"),
@@ -269,7 +251,6 @@ def test_only_answers_and_their_ends_count_with_any_template(template, expected)
     assert [token for token, mark in zip(tokens, marks, strict=True) if mark] == spelled(expected)
 
 
-@pytest.mark.slow
 @needs("transformers")
 def test_a_long_prompt_loses_its_beginning_and_not_its_answer():
     collate = TokenizeAnswers(None, tokenizer("gpt2"), 6)
@@ -278,7 +259,6 @@ def test_a_long_prompt_loses_its_beginning_and_not_its_answer():
     assert collate.cut({"prompt": "a " * 9, "answer": "no " * 9})[0] == spelled("a a a no no no")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("suffix", ["csv", "parquet", "jsonl"])
 def test_chats_and_tags_are_read_from_any_table(suffix, tmp_path):
     frame, path = rows(), tmp_path / f"rows.{suffix}"
@@ -329,7 +309,6 @@ def test_a_message_without_a_text_is_rejected(content, message, tmp_path):
         chats_of([{"role": "user", "content": "a"}, {"role": "assistant", "content": content}], tmp_path)
 
 
-@pytest.mark.slow
 @needs("transformers")
 def test_an_answer_of_weight_zero_does_not_count(tmp_path):
     turns = [("user", "a", 1), ("assistant", "no", 0), ("user", "b", 1), ("assistant", "yes", 1)]
@@ -339,7 +318,6 @@ def test_an_answer_of_weight_zero_does_not_count(tmp_path):
     assert NUMBERS["no"] in tokens
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_balanced_tags_have_the_same_total_weight():
     settings = "model.lora=2 problem.class_weights=balanced problem.micro_batch=3 local.steps=1 local.lr=0"
@@ -356,7 +334,6 @@ def test_texts_for_a_model_without_a_tokenizer_get_a_remedy(tmp_path):
         problem.prepare(2, Randomness(0))
 
 
-@pytest.mark.repeats
 def test_rows_without_an_answer_are_rejected_or_left_out(tmp_path):
     frame, path = rows(), Path(tmp_path, "rows.jsonl")
     frame.loc[2, "answer"] = ""

@@ -146,7 +146,6 @@ def assert_agrees(problem: Classification, loss: Any = functional.cross_entropy)
         torch.testing.assert_close(trainer.train(tasks(problem, 1, lr=0.1))[0].payload["delta"], -0.1 * expected(7))
 
 
-@pytest.mark.repeats_except(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_random_classes_are_traced_and_agree_with_autograd(seed: int) -> None:
     problem = prepared(made(seed), SHAPE, 7)
@@ -157,7 +156,6 @@ def test_random_classes_are_traced_and_agree_with_autograd(seed: int) -> None:
     assert problem.evaluate(problem.initial())["loss"] == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("reason", STEPS_ASIDE)
 def test_other_classes_step_aside_with_the_reason(reason: str) -> None:
     problem = prepared(made(**STEPS_ASIDE[reason]), SHAPE, 7)
@@ -209,7 +207,6 @@ class Same(nn.Module):
         return self.head(functional.max_pool2d(self.conv(x).relu(), 2).flatten(1))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("end", "loss", "is_chain"),
     [
@@ -251,7 +248,6 @@ def test_a_class_has_the_bits_of_its_sequence_also_in_another_process() -> None:
     assert torch.equal(ours.payload["delta"], theirs.payload["delta"])
 
 
-@pytest.mark.repeats
 def test_the_log_names_what_keeps_a_model_off_the_kernel(tmp_path: Path) -> None:
     x, y = torch.zeros(8, *SHAPE), torch.arange(8) % 3
     problem = Classification(fedsim.Dataset(x, y, x, y, 3), made(first="self.calls += 1"), validation=0)

@@ -61,7 +61,6 @@ def test_the_f1_of_entities_equals_seqeval(letters):
         assert entity_f1(torch.eye(len(tags))[found], targets, tags) == pytest.approx(f1_score(*lists), abs=1e-12)
 
 
-@pytest.mark.slow
 @needs("peft")
 @pytest.mark.parametrize(
     ("known", "classes", "kept", "warning"),
@@ -88,7 +87,6 @@ def test_a_head_is_kept_by_the_names_of_its_classes(known, classes, kept, warnin
     assert torch.isin(model.build((), len(classes)).classifier.weight, trained).all() == (len(known) == len(classes))
 
 
-@pytest.mark.slow
 @needs("peft")
 @needs("seqeval")
 def test_a_tagger_reports_the_f1_of_the_entities_that_it_predicts(capfd):
@@ -109,8 +107,6 @@ def files_of_weights(folder):
     return {each.stat().st_ino for each in Path(folder).glob("**/*pretrained/model.safetensors")}
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @needs("peft")
 def test_a_study_stores_the_base_model_once_and_each_folder_loads_alone():
     import transformers as hf

@@ -133,7 +133,6 @@ CASES = {
 }
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_has_the_model_metrics_and_times_of_torch(case, batches):
     of_problem, of_run = CASES[case]
@@ -149,7 +148,6 @@ def test_a_run_has_the_model_metrics_and_times_of_torch(case, batches):
         assert ours.metrics[column].tolist() == pytest.approx(expected.metrics[column].tolist(), 1e-4, nan_ok=True)
 
 
-@pytest.mark.slow
 def test_the_included_resnet_uses_it_in_steps_and_evaluations_but_not_in_predictions(batches, tmp_path):
     finished = run(problem_of(ResNet18Gn), out=tmp_path)
     assert set(batches) == {4, 9}
@@ -159,7 +157,6 @@ def test_the_included_resnet_uses_it_in_steps_and_evaluations_but_not_in_predict
     assert not batches
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", [ResNet18(), Vgg11(), Vgg11("group")], ids=["resnet18", "vgg11", "vgg11 with groups"])
 def test_the_named_models_use_it_by_default(model, batches):
     x, y = torch.randn(8, 1, 16, 16, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 2
@@ -191,7 +188,6 @@ UNCHANGED = {
 }
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("case", UNCHANGED)
 def test_other_models_keep_their_bits_and_the_log_says_if_the_setting_would_help(case, batches, monkeypatch, tmp_path):
     of_problem, would_help = UNCHANGED[case]
@@ -202,9 +198,7 @@ def test_other_models_keep_their_bits_and_the_log_says_if_the_setting_would_help
     assert hashes(found) == hashes(run(problem_of(**of_problem)))
 
 
-@pytest.mark.parametrize(
-    "pool", [partial(InlinePool, threads=2), pytest.param(RayPool, marks=[pytest.mark.slow, pytest.mark.long])]
-)
+@pytest.mark.parametrize("pool", [partial(InlinePool, threads=2), RayPool])
 def test_threads_and_workers_change_no_bit(pool, monkeypatch):
     expected = run(problem_of(), pool=InlinePool(group=1, threads=1))
     monkeypatch.setattr(threads, "LAYER_MULTIPLICATIONS", 1)
@@ -218,7 +212,6 @@ def interrupt(rounds, sim):
         raise Interrupted("test", signal.SIGINT)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("began_with_torch", [True, False])
 def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_torch, tmp_path, monkeypatch):
     whole = partial(run, problem_of(), rounds=3)  # one problem, which must keep nothing from run to run
@@ -237,7 +230,6 @@ def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_torch, tmp
     assert (hashes(resumed) != hashes(fast)) == began_with_torch
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("began_with_torch", [False, True])
 def test_a_resumed_deployment_has_the_bits_of_a_simulation(began_with_torch, tmp_path, monkeypatch, batches):
     monkeypatch.setattr(ResNet18Gn, "build", lambda self, shape, outputs: block())

@@ -62,7 +62,6 @@ def check(start):
     assert [label.partition("=")[2] for label in groups] == ["0.5", "0.9"]
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py") if path.stem not in MODULES))
 def test_a_script(name, tmp_path, monkeypatch, capfd, caplog):
     if name == "installed_project":
@@ -80,7 +79,6 @@ def test_a_script(name, tmp_path, monkeypatch, capfd, caplog):
     check_quiet(name, capfd.readouterr().err, caplog)
 
 
-@pytest.mark.repeats
 def test_a_notebook_with_autoreload(tmp_path, monkeypatch, capfd, caplog):
     from IPython.core.interactiveshell import InteractiveShell
     from traitlets.config import Config

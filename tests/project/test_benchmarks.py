@@ -63,8 +63,6 @@ def our_model(workload: Workload, path: Path, rounds: int = 1) -> np.ndarray:
 # ---- the same work -------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in WORKLOADS if name not in ("W1b", "W1c", "W2b", "W4")])
 def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, tmp_path: Path) -> None:
     workload = replace(WORKLOADS[name], cohort=2 if name == "W2a" else 10).without_randomness()
@@ -75,7 +73,6 @@ def test_the_naive_loop_equals_fedsim_after_rounds_on_whole_batches(name: str, t
     assert np.abs(theirs - own).max() <= training.AGREEMENT
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("name", "constant", "without"),
     [
@@ -231,7 +228,6 @@ def test_blocks_last_about_as_long_as_wanted_and_one_round_at_least() -> None:
     assert rounds_in(0.001, Steady("steady", [])) == 1
 
 
-@pytest.mark.slow
 def test_contestants_take_turns_and_are_compared_within_a_repeat() -> None:
     contestants = [Contestant(name, [sys.executable, "-c", PUPIL]) for name in ("first", "second")]
     with contest(contestants):
@@ -246,7 +242,6 @@ def test_contestants_take_turns_and_are_compared_within_a_repeat() -> None:
         assert each.peak > 1e8
 
 
-@pytest.mark.slow
 def test_contestants_in_processes_of_their_own_agree_and_leave_nobody_behind(tmp_path: Path) -> None:
     workload = TINY.without_randomness()
     path = tensors.write(workload, tmp_path)
@@ -425,7 +420,6 @@ def test_each_row_keeps_its_machine(tmp_path: Path) -> None:
     assert measured_on("C", "w") == ["Machine: C."]
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("method", clipped_steps.METHODS)
 def test_the_loop_with_clipping_trains_the_same_model(method: str) -> None:
     torch.manual_seed(0)

@@ -74,7 +74,6 @@ def test_the_rates_of_rows_5_and_6_are_the_chosen_ones() -> None:
     assert rates == [float(each) for each in chosen.values()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", STUDIES, ids=lambda path: path.stem)
 def test_the_settings_of_a_study_are_valid(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Plan, "_check", lambda *_: None)  # it would read the data, which need a download
@@ -133,7 +132,6 @@ def test_models_are_compressed_as_in_the_source() -> None:
     assert torch.allclose(rounded.mean(dim=0), model, atol=0.01)
 
 
-@pytest.mark.slow
 def test_a_row_is_computed_once_and_not_shown_for_other_settings(tmp_path: Path) -> None:
     settings = {"data": "digits", "model": "logistic", "clients": 4, "cohort": 4}
     study = {"settings": settings, "budget": {"rounds": 2}, "seeds": [3], "methods": {"FedAvg": {"strategy": "fedavg"}}}
@@ -178,7 +176,6 @@ def test_the_model_of_row_18_has_the_size_of_the_papers() -> None:
     assert sum(each.numel() for each in UnpaddedCnn().build((1, 28, 28), 10).parameters()) == 582_026
 
 
-@pytest.mark.slow
 def test_a_time_is_that_of_the_round_and_not_of_the_evaluation(tmp_path: Path) -> None:
     settings = {"data": "digits", "model": "logistic", "clients": 2, "cohort": 2, "partition": "iid"}
     settings |= {"compute": "constant", "compute.mean": 0.1, "network": "none", "local.steps": 70, "eval_seconds": 10}
@@ -198,7 +195,6 @@ def adam_update(problem, client, start, steps, lr):
     return x - start
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("label", ["FedCompass", "FedBuff", "FedAsync"])
 def test_the_rules_of_the_authors_code_equal_a_plain_loop(label, tmp_path):
     settings = {"problem": "least_squares", "clients": 5, "optimizer": "adam", "local.lr": 0.003, "compute": "normal"}

@@ -36,7 +36,6 @@ def test_the_boundary_has_few_exceptions_and_none_with_a_wildcard() -> None:
     assert not any("*" in each for each in BOUNDARY["ignore_imports"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("code", "limit"), [("import fedsim.simulation.engine", 24_200), ("fedsim.Strategy", 8_400)])
 def test_a_new_process_loads_only_the_simulator(code: str, limit: int, tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOADED.format(code)]
@@ -46,7 +45,6 @@ def test_a_new_process_loads_only_the_simulator(code: str, limit: int, tmp_path:
     assert sum(len(Path(each).read_text().splitlines()) for each in files.values()) <= limit
 
 
-@pytest.mark.slow
 def test_imports_for_types_keep_all_other_contracts(tmp_path: Path) -> None:
     start = SETTINGS.index("exclude_type_checking_imports")
     end = SETTINGS.index("[[tool.importlinter.contracts]]", SETTINGS.index('id = "simulator"'))

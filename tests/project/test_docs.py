@@ -98,13 +98,11 @@ def generator() -> dict[str, Any]:
     return runpy.run_path(str(ROOT / "docs/generate.py"))
 
 
-@pytest.mark.slow
 def test_page_on_compatibility_is_the_generated_one(generator: dict[str, Any]) -> None:
     assert page(COMPATIBILITY) == generator["page"](), "run python docs/generate.py"
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("experiment", ["codecs", "defences", "lm", pytest.param("coding", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("experiment", ["codecs", "defences", "lm", "coding"])
 def test_every_command_of_an_experiment_composes(experiment: str, tmp_path: Path) -> None:
     shown = manual.commands(f"experiments/{experiment}/README.md")
     sweeps = [command.split()[3:] for command in shown if command.startswith("fedsim run -m")]
@@ -113,8 +111,6 @@ def test_every_command_of_an_experiment_composes(experiment: str, tmp_path: Path
         Assembly(*compose_run(expand(sweep)[-1], tmp_path))
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_table_of_defences(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small = ["clients=9", "cohort=5", "rounds=1", "aggregator=median", f"out={tmp_path / 'runs'}"]
     assert main(["run", "-m", "-j", "1", "experiment=defences", "attack=none,noise,sign_flip,alie", *small]) == 0

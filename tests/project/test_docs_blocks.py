@@ -257,7 +257,6 @@ class Reader:
         assert output.out.strip(), command
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in manual.PAGES if manual.blocks(page)])
 def test_a_page_runs(
     page: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch

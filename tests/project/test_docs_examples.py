@@ -36,7 +36,6 @@ def test_python_quick_start_shows_staleness(capsys: pytest.CaptureFixture[str]) 
     assert 1.2 < staleness < 1.8
 
 
-@pytest.mark.slow
 def test_own_strategy_is_short_and_learns(capsys: pytest.CaptureFixture[str]) -> None:
     assert len([line for line in Path("delaydrop.py").read_text().splitlines() if line.strip()]) <= 20
     options = ["rounds=40", "strategy.patience=10", "strategy.rate=0.2", "eval_every=40", "out=mine"]
@@ -46,8 +45,6 @@ def test_own_strategy_is_short_and_learns(capsys: pytest.CaptureFixture[str]) ->
     assert float(found[1]) > 0.5  # chance is 0.1
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_readme_shows_the_table_that_its_study_prints(capsys: pytest.CaptureFixture[str]) -> None:
     manual.snippet_with("class Ours", "README.md").run()
     printed = capsys.readouterr().out.split("\n\n")[1].splitlines()

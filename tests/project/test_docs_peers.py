@@ -65,7 +65,6 @@ def plain_loop(name, rounds):
     return x / w
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("case", ["online", "offline", "sparse", "online only"])
 def test_an_example_equals_a_plain_loop(guide, name, case, monkeypatch, caplog):
@@ -94,23 +93,19 @@ def error(method, rounds, **more):
     return np.abs(method.models.numpy() - np.average(bowls.b, axis=0, weights=bowls.a)).max()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("more", [dict, unreliable, lambda: {"compression": TopK(share=0.6, consensus=0.5)}])
 def test_gradient_tracking_reaches_the_optimum(guide, more):
     assert error(guide["GradientTracking"](LOCAL), 400, **more()) < 1e-6
 
 
-@pytest.mark.slow
 def test_the_error_of_push_sum_falls_with_the_learning_rate(guide):
     large, small = (error(guide["PushSum"](LOCAL.replace(lr=lr), PUSH), round(10 / lr)) for lr in (0.05, 0.01))
     assert small < large / 4
     assert small < 0.1
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("more", [unreliable, lambda: {"compression": TopK(share=0.4)}])
-@pytest.mark.sample(2)
 def test_a_resume_during_a_step_changes_no_bit(guide, name, more, tmp_path):
     def run(**settings):
         return simulate(guide[name](LOCAL, MATRICES[name]), 4, 5, **more(), **settings)
@@ -119,8 +114,6 @@ def test_a_resume_during_a_step_changes_no_bit(guide, name, more, tmp_path):
     assert hashes(resumed) == hashes(run())
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 @pytest.mark.parametrize("name", NAMES)
 def test_ray_changes_no_bit(guide, name):
@@ -163,7 +156,6 @@ def replayed(run, first, x, y):
     return models
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("case", ["stragglers", "ties", "offline", "sparse"])
 def test_asynchronous_gossip_equals_a_replay_of_its_events(guide, case, monkeypatch, caplog):
     x, y = torch.arange(32.0).sin().reshape(8, 4), torch.arange(8) % 2
@@ -195,7 +187,6 @@ def test_a_resume_of_asynchronous_gossip_changes_no_bit(guide, tmp_path):
     assert hashes(interrupted(run, tmp_path / "run", lambda sim: sim.round == 2)) == hashes(run())
 
 
-@pytest.mark.slow
 def test_the_graph_of_a_round_is_that_of_the_topology():
     names = {}
     exec(manual.snippet_with("the edges of round 2", "docs/how-to/peers.md").text, names)
@@ -209,7 +200,6 @@ class Arrows(fedsim.Topology):
         return PUSH > 0
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("graph", [nx.DiGraph(EDGES), PUSH > 0, Arrows()])
 def test_a_directed_graph_gets_equal_shares(guide, graph, caplog):
     method = guide["PushSum"](LOCAL, graph)

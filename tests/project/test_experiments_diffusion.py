@@ -68,7 +68,6 @@ def test_experts_of_any_clusters_of_examples_give_the_field_of_all() -> None:
         torch.testing.assert_close(found, field(images, t)[0], rtol=1e-13, atol=1e-13)
 
 
-@pytest.mark.slow
 def test_small_runs_lead_to_the_figure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(summary, "STEPS", 2)
     monkeypatch.setattr(summary, "TIMES", (0.5,))

@@ -12,7 +12,6 @@ from support.every_strategy import run
 PAGE = (ROOT / "experiments/first/README.md").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "fedasync", "fedbuff"])
 def test_a_run_has_the_hashes_of_the_page(name: str, tmp_path: Path) -> None:
     ((model, events),) = re.findall(rf"^\| `{name}_seed0` \| `(\w+)` \| `(\w+)` \|$", PAGE, re.M)

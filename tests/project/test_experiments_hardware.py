@@ -30,7 +30,6 @@ def test_the_classes_have_the_fitted_rates_and_meet_the_targets(device: str) -> 
     assert order >= 0.9
 
 
-@pytest.mark.slow
 def test_no_prediction_depends_on_the_times_that_it_predicts() -> None:
     models, settings = pis.models(), diloco.settings().query("mbit == 5000 and local_steps <= 8")
     other_models, other_settings = models.assign(pi4_head=1.0), settings.copy()

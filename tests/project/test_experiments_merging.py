@@ -16,7 +16,6 @@ sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 from experiments.merging import summary
 
 
-@pytest.mark.slow
 def test_small_runs_lead_to_the_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small = ["experiment=merging", "rounds=2", "eval_every=2", "local.steps=1"]
     for seed in (0, 1):

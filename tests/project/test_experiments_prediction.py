@@ -18,8 +18,6 @@ sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 from experiments.prediction import ratios, results, stages
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_predictions_come_first_and_a_failure_repeats_nothing(tmp_path: Path) -> None:
     out, page, deployed, plan = tmp_path / "runs", tmp_path / "README.md", [], stages.Plan(rounds=3, updates=6)
 

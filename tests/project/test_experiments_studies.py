@@ -21,7 +21,6 @@ def study_in(path: Path) -> Study:
     return read_study(yaml.safe_load(path.read_text()), {})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_a_study_is_valid_and_its_page_has_its_command(path: Path) -> None:
     study = study_in(path)

@@ -48,7 +48,6 @@ def test_every_study_has_its_command() -> None:
     assert set(commands) == set(MEASURES) == {path.stem for path in FOLDER.glob("*.yaml")}
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", REPORTED)
 def test_all_seeds_have_run_the_best_settings_of_equal_grids(name: str) -> None:
     study, final, tried = study_of(name), *(pd.read_csv(FOLDER / f"{name}{end}.csv") for end in ("", "_tuning"))
@@ -105,7 +104,6 @@ def test_without_noise_and_sampling_admm_is_rerce() -> None:
     assert not torch.allclose(model(ADMM, 3), model(RERCE, 3))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MEASURES)
 def test_a_study_is_valid(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # for the paths of tables
@@ -116,7 +114,6 @@ def test_a_study_is_valid(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not plan.warnings
 
 
-@pytest.mark.slow
 def test_a_study_replaces_its_table(tmp_path: Path) -> None:
     study = {
         "settings": {"data": "digits", "model": "logistic", "clients": 4, "cohort": 4, "compute": "constant"},

@@ -17,7 +17,6 @@ from experiments.benchmarks import clipped_steps
 from experiments.benchmarks.__main__ import main
 
 
-@pytest.mark.slow
 def test_both_sides_are_timed_until_the_device_has_finished(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -28,8 +28,6 @@ MODULES = {"grpcio": "grpc", "hydra-core": "hydra", "pillow": "PIL", "pyyaml": "
 """The packages that are imported by another name."""
 
 pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.long,
     pytest.mark.xdist_group("lowest versions"),
     pytest.mark.skipif(
         sys.version_info[:2] != OLDEST_PYTHON.release,
@@ -93,6 +91,7 @@ def installed(name: str, python: Path) -> list[metadata.Distribution]:
     return list(metadata.distributions(name=name, path=[str(packages)]))
 
 
+@pytest.mark.external
 def test_the_lowest_versions_are_installed_and_imported(python: Path, tmp_path: Path) -> None:
     modules = [MODULES.get(name, name.replace("-", "_")) for name in LOWEST]
     files = json.loads(call(python, "-c", FILES_OF_MODULES, *modules, cwd=tmp_path))
@@ -103,16 +102,19 @@ def test_the_lowest_versions_are_installed_and_imported(python: Path, tmp_path: 
     call(sys.executable, "-m", "uv", "pip", "check", "--python", python, cwd=tmp_path)  # also torch's requirements
 
 
+@pytest.mark.external
 def test_every_module_is_imported_and_the_doctor_passes(python: Path, tmp_path: Path) -> None:
     assert "identical results for any group size: yes" in call(python, "-c", IMPORT_ALL, cwd=tmp_path)
 
 
+@pytest.mark.external
 def test_a_stopped_run_resumes_to_the_same_result(python: Path, tmp_path: Path) -> None:
     call(python, "-c", RESUME, cwd=tmp_path)
     assert "run resumed at" in (tmp_path / "stopped/run.log").read_text()
     assert hashes(tmp_path / "stopped") == hashes(tmp_path / "whole")
 
 
+@pytest.mark.external
 def test_a_sweep_equals_a_run_in_ray_and_gives_a_report(python: Path, tmp_path: Path) -> None:
     def fedsim(command: str) -> None:
         call(python, "-m", "fedsim", *command.split(), cwd=tmp_path)

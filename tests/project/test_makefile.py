@@ -77,7 +77,7 @@ def test_a_folder_that_is_no_virtual_environment_is_kept() -> None:
     assert Path("conda/bin/python").read_text() == Path("python3.9").read_text()
 
 
-@pytest.mark.parametrize("target", ["test", "check", "slow", "mutants"])
+@pytest.mark.parametrize("target", ["test", "check", "all", "slow", "mutants"])
 def test_a_target_takes_paths_from_its_command_line_only(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("T", "of/the/shell")
     command = ["make", "--dry-run", "--assume-old=setup", target]

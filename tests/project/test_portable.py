@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 OTHER_SYSTEM = """
 import builtins, ctypes, importlib.abc, io, os, socket, sys, _socket
 
@@ -68,8 +66,6 @@ def run_all(folder: Path, *commands: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_run_what_is_made_of_it_and_a_sweep(tmp_path: Path) -> None:
     run = "run rounds=2 clients=4 cohort=2 model=logistic out=run"
     sweep = "run -m problem=quadratic rounds=2 clients=4 seed=0,1 out=sweep"

@@ -82,14 +82,13 @@ def _path(node: ast.expr, aliases: dict[str, str]) -> str:
     return aliases.get(node.id, node.id) if isinstance(node, ast.Name) else ""
 
 
-@pytest.mark.parametrize("names", [of_torch.NAMES, pytest.param(of_ray.NAMES, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("names", [of_torch.NAMES, of_ray.NAMES])
 def test_the_library_has_each_name(names: dict[str, str]) -> None:
     for path, each in names.items():
         owner = INSTANCES[path]() if path in INSTANCES else pkgutil.resolve_name(path)
         assert [name for name in each.split() if not hasattr(owner, name)] == [], path
 
 
-@pytest.mark.slow
 def test_ray_has_the_names_that_it_sets_while_it_runs() -> None:
     for path, each in of_ray.WHILE_RUNNING.items():
         assert set(each.split()) <= set(re.findall(r"\w+", inspect.getsource(pkgutil.resolve_name(path)))), path
@@ -105,7 +104,6 @@ nn.utils._d(core.e, layer._state_dict_hooks, getattr(layer, "_flat_weights"), jo
     assert set(private_names(text)) == {"_a", "b", "_c", "_d", "e", "_state_dict_hooks", "_flat_weights", "_f"}
 
 
-@pytest.mark.slow
 def test_the_source_uses_exactly_the_listed_names() -> None:
     unlisted = {(file, name) for file, text in sources().items() for name in private_names(text) if name not in LISTED}
     assert unlisted == set()

@@ -49,7 +49,6 @@ def broken_call(arguments: str, signature: inspect.Signature) -> str | None:
     return None
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("path", LISTS, ids=lambda path: path.parent.name)
 def test_released_names_exist_and_take_their_arguments(path: Path) -> None:
     broken = {}

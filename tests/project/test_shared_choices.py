@@ -28,7 +28,6 @@ def by_hydra(overrides: Sequence[str], mode: RunMode = RunMode.RUN) -> DictConfi
     return copy.deepcopy(composed(*overrides))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -62,7 +61,6 @@ def test_what_is_wrong_is_said_by_whoever_composes() -> None:
         sharing(refusing)(["local=sam", "model=nope"])
 
 
-@pytest.mark.slow
 def test_hydra_composes_every_plain_choice_to_what_tests_share() -> None:
     files = [filter(is_plain, sorted((CONFIG_FOLDER / group).glob("*.yaml"))) for group in GROUPS]
     shared = sharing(by_hydra)

@@ -52,8 +52,6 @@ def signal_a_job(slurm: Slurm, flags: str) -> str:
     return job
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_cancelled_jobs_give_the_table_of_an_undisturbed_study(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ import yaml
 from support import ROOT, manual
 from support.environments import IMPORT_ALL, PROJECT, call, create, link, required
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheel")]
+pytestmark = pytest.mark.xdist_group("wheel")
 
 STUDIES = {"fedau": "FedAU", "fedcompass": "AFA-CS", "scaffold_m": "FedADMM", "dfedsam_mgs": "DFedSAM-MGS"}
 """The included studies of single methods, each with one of its labels."""
@@ -116,7 +116,6 @@ def test_wheel_runs_the_comparison_and_a_strategy_of_ones_own(wheel: Path, tmp_p
     check_the_advice_for_an_extra(programs, folder)
 
 
-@pytest.mark.long
 def test_wheel_runs_the_studies_of_the_main_methods(wheel: Path, tmp_path: Path, folder: Path) -> None:
     programs = install(wheel, tmp_path / "environment")
     for name, label in STUDIES.items():
@@ -124,7 +123,6 @@ def test_wheel_runs_the_studies_of_the_main_methods(wheel: Path, tmp_path: Path,
         assert label in (folder / "runs" / name / "report.md").read_text()
 
 
-@pytest.mark.long
 def test_git_url_runs_the_comparison_also_without_a_compiler(source: Path, tmp_path: Path, folder: Path) -> None:
     programs = install(f"git+{source.as_uri()}", tmp_path / "environment", "setuptools", CC="false")
     assert not list(programs.parent.glob("lib/*/site-packages/fedsim/training/native/*.so"))

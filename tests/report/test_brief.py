@@ -32,8 +32,6 @@ def _verdict(report):
     return " ".join(str(report).split("\n\n")[0].split())
 
 
-@pytest.mark.repeats_except(2)
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("scenarios", [[""], [f"Scenario number {n}" for n in range(6)]])
 @pytest.mark.parametrize("claims", [0, 1, 5])
 @pytest.mark.parametrize("targets", [[], [0.75]])
@@ -78,7 +76,6 @@ def test_two_seeds_with_the_same_gap_are_not_tested(tmp_path):
     assert "same gap; run more seeds" in _verdict(report)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("target", [None, 0.5])
 def test_rare_evaluations_matter_only_for_a_given_target(groups, target):
     assert ("evaluations are rare" in make_report(groups, target=target).frame["warnings"][0]) == bool(target)

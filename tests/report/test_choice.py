@@ -107,7 +107,6 @@ def sweep(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.slow
 def test_a_report_keeps_the_best_rate_of_each_method(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", str(sweep), "--best", "local.lr", "--baseline", "fedavg", "--format", "csv"]) == 0
     output = capsys.readouterr()

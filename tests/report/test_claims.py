@@ -36,7 +36,6 @@ def test_effects_and_intervals_are_those_of_scipy():
     assert (ratio.outcome, difference.outcome) == ("confirmed", "contradicted")
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("seeds", [2, 5])
 @pytest.mark.parametrize("kind", ["normal", "log-normal", "misses", "rounds"])
 def test_equal_methods_are_rarely_confirmed(kind, seeds):

@@ -35,8 +35,6 @@ def run(strategy: fedsim.Strategy, **options: Any) -> fedsim.Run:
     return fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(time_limit=3), **options)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", sorted(set(NAMES) - WALKING))
 def test_a_strategy_trains_as_many_clients_as_it_states(name: str, tmp_path: Path) -> None:
     busy = []
@@ -48,7 +46,6 @@ def test_a_strategy_trains_as_many_clients_as_it_states(name: str, tmp_path: Pat
     assert done.manifest["allowed_concurrency"]["clients"] == max(later)
 
 
-@pytest.mark.repeats
 def test_clients_that_never_rest_train_for_the_whole_run() -> None:
     report = make_report({"Two": run(FedBuff()), "Five": run(FedBuff(concurrency=5))})
     assert report.frame.mean_concurrency.tolist() == pytest.approx([2, 5])
@@ -57,14 +54,12 @@ def test_clients_that_never_rest_train_for_the_whole_run() -> None:
     assert report.verdict[-1].endswith("(Five: 5; Two: 2); for equal concurrency, set strategy.concurrency=5 for Two.")
 
 
-@pytest.mark.repeats
 def test_an_own_schedule_is_measured() -> None:
     rival = run(FedBuff())
     assert "(Ours: 6; Rival: 2)" in make_report({"Ours": run(Greedy()), "Rival": rival}).verdict[-1]
     assert not make_report({"Ours": run(Modest()), "Rival": rival}).caveats
 
 
-@pytest.mark.repeats
 def test_a_sweep_over_cohorts_or_sizes_is_fair() -> None:
     assert not make_report([run(FedBuff()), run(FedBuff(), cohort=3)]).caveats
     assert not make_report({"Small": run(FedBuff(), clients=4), "Large": run(FedBuff(), cohort=3)}).caveats

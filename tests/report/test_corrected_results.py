@@ -33,7 +33,6 @@ def across(run: fedsim.Run, old: str = "0.2.0", new: str = "0.3.0") -> str:
     return "\n".join(correction_warnings({"A": [of(old, run), of(new, run)]}))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("strategy", "waits"), [(FedBuff, True), (FedAsync, False), (FedAvg, False)])
 @pytest.mark.parametrize("keeps", [True, False])
 def test_client_state_was_only_lost_under_a_buffer(strategy: Any, waits: bool, keeps: bool) -> None:
@@ -42,7 +41,6 @@ def test_client_state_was_only_lost_under_a_buffer(strategy: Any, waits: bool, k
     assert ("waited in a buffer" in across(run)) == (waits and keeps)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["peers", "python_peers"])
 def test_the_release_that_began_a_run_counts(name: str) -> None:
     run = fedsim.load(unpacked("0.1.0") / "complete" / name)
@@ -95,7 +93,6 @@ def test_losses_in_parts_are_named_where_they_had_weights(problem_settings, stra
     assert all(words in line for words, line in zip(expected, lines, strict=True))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["devices", "python_narrow", "busy_server", "energy"])
 def test_times_that_were_right_get_no_warning_about_the_clock(name: str) -> None:
     lines = across(fedsim.load(unpacked("0.3.0") / "complete" / name), "0.3.0", "0.4.0")
@@ -107,7 +104,6 @@ class OwnFedProto(FedProto):
     pass
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("strategy", "models", "is_corrected"),
     [
@@ -125,7 +121,6 @@ def test_features_after_dropout_are_named_where_a_model_may_have_it(
     assert ("dropout" in across(simulate(strategy(), problem(models), 1), "0.4.0", "0.5.0")) == is_corrected
 
 
-@pytest.mark.slow
 def test_every_warning_is_in_each_format(tmp_path: Path) -> None:
     for seed, release in enumerate(["0.2.0", "0.3.0"]):
         manifest = {"fedsim": release, "code_sha256": release, "own_code": {"my_rule.py": release}}

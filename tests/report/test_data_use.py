@@ -41,7 +41,6 @@ def warnings_of(*runs: fedsim.Run) -> str:
     return "\n".join(run_warnings({name: [run] for name, run in zip("abcd", runs, strict=False)}))
 
 
-@pytest.mark.repeats
 def test_a_script_is_told_what_is_scaled_and_held_out(capsys: pytest.CaptureFixture[str]) -> None:
     simulate(images(name="announced"), progress=None, client_test=0.2)
     told = capsys.readouterr().err
@@ -56,7 +55,6 @@ def test_a_script_is_told_what_is_scaled_and_held_out(capsys: pytest.CaptureFixt
     assert "inputs: not scaled" in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 def test_nothing_is_printed_if_nothing_is_done_or_without_progress(capsys: pytest.CaptureFixture[str]) -> None:
     simulate(images(scaling="none", name="untouched"), progress=None, validation=0)
     simulate(images(name="quiet"), progress=False)
@@ -70,7 +68,6 @@ def test_a_report_warns_only_of_a_scaling_that_was_not_chosen() -> None:
     assert not warnings_of(*(simulate(images(flips, mean=0.5, std=0.3)) for flips in (False, True)))
 
 
-@pytest.mark.repeats
 def test_a_report_warns_only_of_held_out_shares_that_were_not_varied() -> None:
     plain, data = simulate(images()), images()
     assert not warnings_of(plain, simulate(data, validation=0))

@@ -45,7 +45,6 @@ def test_a_report_says_when_the_examples_differ():
     assert any("examples differ" in line for line in make_report(groups, metric="personal_accuracy").warnings)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("seconds", [None, 0.5])
 def test_equal_training_costs_the_same_or_gets_a_warning_that_names_eval_seconds(seconds):
     def buffered(cohort):
@@ -60,7 +59,6 @@ def test_equal_training_costs_the_same_or_gets_a_warning_that_names_eval_seconds
     assert any("the same small eval_seconds" in line for line in report.warnings) == (seconds is None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [None, 1])
 def test_the_advised_eval_seconds_ends_the_warning(seconds):
     def warnings(period):
@@ -83,7 +81,6 @@ def test_the_training_loss_of_a_round_is_that_of_its_start_if_clients_make_one_f
     assert losses[1] == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.repeats
 def test_a_private_run_has_no_training_loss():
     private = run(FedAvg(weighting="uniform"), fedsim.Stop(rounds=1), privacy=fedsim.GaussianNoise())
     assert "train_loss" not in private.metrics

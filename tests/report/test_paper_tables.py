@@ -54,7 +54,6 @@ def cases(groups):
     return [first, replace(first, value="5", groups=groups | {"slow": groups["fast"], "fast": groups["slow"]})]
 
 
-@pytest.mark.repeats
 def test_the_table_has_the_numbers_of_the_runs_with_the_best_in_bold_and_ties_underlined(cases):
     metric, time = report_of_cases(cases).text("latex").split(r"\end{table*}")[:2]
     ends = {label: 100 * np.array(each) for label, each in ENDS.items()}
@@ -109,7 +108,6 @@ def test_the_values_of_an_ablation_are_tested_against_each_other(groups):
     assert ":vary-time}" in report.text("latex")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", ["curves", "cost"])
 def test_the_panels_of_one_metric_share_their_y_axis(groups, kind):
     report = report_of_cases([Case(label, groups={"A": groups[label]}) for label in ("slow", "never")])
@@ -146,7 +144,6 @@ def test_error_bars_end_inside_the_frame(groups):
     assert ends.max() == 1 < ax.get_ylim()[1]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("tuned_by", "targets", "wanted"),
     [
@@ -165,7 +162,7 @@ def test_a_note_says_when_tuning_has_another_measure_than_the_verdict(groups, tu
             assert wanted in text if wanted else "tuned" not in text
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.parametrize("packages", ["booktabs", "booktabs,hyperref"])
 def test_tables_have_the_label_of_their_study_and_the_old_one_unless_it_is_taken(cases, tmp_path, packages):
     tables = paper_tables(report_of_cases(cases)._outcomes)
@@ -185,7 +182,6 @@ def test_tables_have_the_label_of_their_study_and_the_old_one_unless_it_is_taken
     assert re.findall(r"^number (\d)", done.stdout, re.M) == ["1", "5", "1", "2", "4"]
 
 
-@pytest.mark.slow
 def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, capsys, monkeypatch):
     for run in (run for runs in groups.values() for run in runs):
         shutil.copytree(run.path, tmp_path / run.path.name)
@@ -220,7 +216,6 @@ def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
     assert ax.texts[-1].get_text() == f"< {stats.gmean(TIMES['slow']) / 100:.2f}\u00d7"
 
 
-@pytest.mark.repeats
 def test_the_metric_is_drawn_against_the_setting_and_against_the_traffic(cases):
     outcomes = report_of_cases(cases)._outcomes
     line = vary_figure(outcomes).axes[0].lines[0]
@@ -228,7 +223,6 @@ def test_the_metric_is_drawn_against_the_setting_and_against_the_traffic(cases):
     np.testing.assert_allclose(cost_figure(outcomes[:1]).axes[0].lines[0].get_ydata(), np.mean(ENDS["slow"]))
 
 
-@pytest.mark.slow
 def test_report_and_plot_keep_the_cases_of_a_folder_apart(cases, groups, capsys):
     folder = groups["slow"][0].path.parent
     paths = {f"{k}, {case.label}": [run.path.name for run in runs] for case in cases for k, runs in case.groups.items()}
@@ -246,7 +240,7 @@ def test_report_and_plot_keep_the_cases_of_a_folder_apart(cases, groups, capsys)
         make_report(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.parametrize("start", [r"\documentclass[12pt]{article}", r"\documentclass[twocolumn]{article}"])
 def test_long_labels_and_many_scenarios_fit_the_page(groups, tmp_path, start):
     labels = [

@@ -160,7 +160,6 @@ def test_target_from_the_data_is_the_largest_multiple_every_group_reaches(tmp_pa
     assert all(summarise(members, aim).time.n for members in groups.values())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "diverged",
     [
@@ -262,7 +261,6 @@ def test_runs_that_differ_in_seed_place_and_execution_are_one_group(tmp_path: Pa
     assert [(label, len(members)) for label, members in groups_of(tmp_path).items()] == [("fedavg", 2)]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("changed", "label"),
     [
@@ -302,7 +300,6 @@ def test_labels_are_short_sorted_and_unique(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.slow
 def test_unlike_weighting_batch_size_and_local_work_are_said(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -420,7 +417,6 @@ def stopped_at(path: Path, instants: int) -> Path:
     return path
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("undrawn")
 def test_unfinished_runs_and_runs_without_evaluations_are_shown_and_in_no_mean(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -463,7 +459,6 @@ def sweep(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_csv_and_markdown_say_the_same(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report.main([str(sweep)], format="csv", target=0.8)
@@ -490,7 +485,6 @@ def test_csv_and_markdown_say_the_same(sweep: Path, capsys: pytest.CaptureFixtur
         )  # fmt: skip
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report.main([str(sweep)], format="rich")
@@ -503,7 +497,6 @@ def test_rich_table_is_whole_in_a_pipe(sweep: Path, capsys: pytest.CaptureFixtur
     assert text.splitlines()[-1] == f"report: {sweep / 'report.md'} (also report.png, report.pdf, report.csv)"
 
 
-@pytest.mark.slow
 def test_a_second_report_renews_the_page_and_the_latex_unless_edited(sweep: Path) -> None:
     report.main([str(sweep)], format="latex", html=True)
     report.main([str(sweep)], target=0.123)
@@ -514,7 +507,6 @@ def test_a_second_report_renews_the_page_and_the_latex_unless_edited(sweep: Path
     assert (sweep / "report.html").read_text() == (sweep / "report_table.tex").read_text() == "mine"
 
 
-@pytest.mark.slow
 def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = sweep / "deep" / "figures"
     report.main([str(sweep)], out=str(out))
@@ -532,7 +524,6 @@ def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.Captu
     assert before == [(out / f"report.{kind}").read_bytes() for kind in ("png", "pdf")]
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_where_files_go_unless_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, two = write_run(tmp_path / "x" / "one"), write_run(tmp_path / "x" / "two", seed=1)
@@ -578,7 +569,6 @@ def test_panels_scale_with_what_they_show(tmp_path: Path) -> None:
         plots.metric_against(groups, "time", "speed", ax)
 
 
-@pytest.mark.repeats
 def test_a_target_in_per_cent_is_a_share_that_is_meant(tmp_path: Path, undrawn: None) -> None:
     shares = write_run(tmp_path / "shares")
     for target, meant in ((70, 0.7), ([0.5, 85.0], 0.85)):

@@ -73,7 +73,7 @@ def test_latex_escapes_commands():
     assert latex_text("[é λ] -1 ± 2") == r"{[}\'{e} $\lambda${]} $-$1 $\pm$ 2"
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_latex_compiles_within_the_page(report, folder, tmp_path, capsys):
     assert main(["report", str(folder), "--format", "latex", "--baseline", "fedavg", "--out", str(tmp_path)]) == 0
     printed = capsys.readouterr().out
@@ -101,7 +101,7 @@ MEASURE = """<script>addEventListener("load", () => document.body.dataset.found 
 }))</script>"""
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.filterwarnings("ignore:Glyph .* missing from font")
 def test_the_page_in_a_browser_begins_with_the_results(report, tmp_path):
     browser = program("chromium", "chromium-browser")
@@ -126,7 +126,6 @@ def test_the_page_in_a_browser_begins_with_the_results(report, tmp_path):
     assert found["overflow"] <= 0
 
 
-@pytest.mark.slow
 def test_a_report_does_not_wait_for_torch(folder):
     code = "import sys, fedsim; fedsim.report.make_report(sys.argv[1]).text(); sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code, str(folder)], timeout=600).returncode == 0

@@ -41,7 +41,6 @@ def seeds_of(runs, warn=lambda _: None):
     return {label: [run.seed for run in each] for label, each in as_groups(runs, warn).items()}
 
 
-@pytest.mark.repeats
 def test_new_weights_belong_to_the_seed_and_shared_ones_are_a_setting():
     fresh = [simulated(maker(3)(), seed) for seed in (0, 1)]
     assert seeds_of(fresh) == {"fedavg": [0, 1]}
@@ -51,7 +50,6 @@ def test_new_weights_belong_to_the_seed_and_shared_ones_are_a_setting():
     assert list(found.values()) == [[2, 3]]
 
 
-@pytest.mark.repeats
 def test_functions_are_told_apart_by_their_models(tmp_path):
     runs = [simulated(maker(width), seed, tmp_path / str(seed)) for seed, width in enumerate((2, 5, 2))]
     wanted = {"model.parameters=16": [0, 2], "model.parameters=37": [1]}
@@ -70,7 +68,6 @@ def test_runs_that_differ_in_a_closure_are_kept_and_repeated_ones_are_not():
     assert ["left out" in line for line in lines] == [True, False]
 
 
-@pytest.mark.repeats
 def test_a_label_names_no_setting_without_effect(tmp_path):
     quick = ["problem=quadratic", "clients=4", "rounds=1"]
     assert main(["run", *quick, "cohort=2", "round.over_selection=1.5", f"out={tmp_path}/a"]) == 0
@@ -134,7 +131,6 @@ def test_a_list_of_groups_cannot_lead_out_of_its_folder(tmp_path):
         as_groups(tmp_path)
 
 
-@pytest.mark.repeats
 def test_grouping_makes_a_linear_number_of_calls():
     def calls(count):
         manifest = {"implied": {"local": {"lr": 0.1}}, "unused": []}

@@ -134,7 +134,6 @@ def test_what_cannot_be_held_against_the_baseline_is_told(tmp_path: Path) -> Non
     assert lines == []
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_differences_are_in_the_table_and_in_the_csv(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["report", str(sweep), "--baseline", "fedavg", "--target", "0.5"]
@@ -153,7 +152,6 @@ def test_differences_are_in_the_table_and_in_the_csv(sweep: Path, capsys: pytest
 # ---- several targets -------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("undrawn")
 def test_every_target_says_how_many_seeds_reached_it(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", str(sweep), "--target", "0.5,0.72", "--target", "0.9", "--format", "csv"]) == 0
@@ -190,7 +188,6 @@ def told(folder: Path) -> list[str]:
     return lines
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("manifest", "said"),
     [
@@ -249,7 +246,6 @@ ELSEWHERE = r"https?:|//[a-z]|url\(|@import|<script|<link"
 """What a page asks others with."""
 
 
-@pytest.mark.slow
 def test_page_holds_everything_itself(tmp_path: Path) -> None:
     folder = tmp_path / "runs"
     quick = ["problem=quadratic", "clients=6", "cohort=2", "rounds=3", "strategy=fedbuff"]

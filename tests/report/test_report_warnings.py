@@ -30,8 +30,6 @@ def classification(**settings):
     return fedsim.Classification(Dataset.from_arrays(x, x[:, :3].argmax(1)), Logistic(), **settings)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("better", ["larger", "smaller"])
 @pytest.mark.parametrize(("target", "client_test"), [(0.2, 0), (None, 0.3)])
 def test_a_stored_run_with_a_reversed_metric_is_named(better, target, client_test, tmp_path, capsys):
@@ -47,7 +45,6 @@ def test_a_stored_run_with_a_reversed_metric_is_named(better, target, client_tes
     assert ("the wrong way round" in capsys.readouterr().err) == (better == "larger")
 
 
-@pytest.mark.slow
 def test_groups_with_different_problems_get_a_warning(tmp_path, capsys):
     for problem in (fedsim.Quadratic(), fedsim.LeastSquares()):
         fedsim.simulate(
@@ -67,7 +64,6 @@ def test_a_sweep_names_what_its_strategies_bring(more, warnings, caplog):
     )
 
 
-@pytest.mark.repeats
 def test_the_summary_and_the_last_line_show_a_divergence():
     for lr, diverges in ((3, True), (0.1, False)):
         run = fedsim.simulate(FedAvg(fedsim.LocalSGD(lr=lr)), fedsim.Quadratic(), stop=fedsim.Stop(rounds=10))

@@ -43,7 +43,6 @@ def sweep(tmp_path_factory):
     return pd.DataFrame(rows)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("value", ["late", "final", "best"])
 def test_the_numbers_are_those_of_pandas(sweep, value):
     table = make_report(sweep["run"]).table(value=value)
@@ -98,7 +97,7 @@ def test_a_wrong_argument_is_named(sweep, wrong):
         make_report(sweep["run"]).table(**wrong)
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs pdflatex")
 def test_the_command_prints_the_table_and_writes_latex_that_compiles(sweep, tmp_path, capsys):
     words = ["--table", "--format", "csv", "--out", str(tmp_path), "--label", "fedavg=50% & $_ours"]

@@ -17,7 +17,6 @@ from fedsim.core.files import read_yaml, yaml_text
 NAME = "\x1b]0;title\x07<script>alert(1)</script> $\\frac{$\n|"
 
 
-@pytest.mark.slow
 def test_hostile_results_are_text(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -71,7 +70,6 @@ def test_values_of_other_types_are_one_line(
     assert "its records cannot be drawn" in told[1]
 
 
-@pytest.mark.slow
 def test_an_unfinished_run_with_other_metrics_is_not_in_the_figure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

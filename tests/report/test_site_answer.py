@@ -70,7 +70,6 @@ def test_gains_are_those_of_the_files_and_come_first(groups) -> None:
     assert [len(each) for each in report.rankings["final"].samples.values()] == [1]  # folds are no seeds
 
 
-@pytest.mark.slow
 def test_the_jackknife_leaves_out_whole_patients(groups) -> None:
     frame, run = visits(), groups["Together"][1]
     tested = frame["x"].astype(np.float32).isin(fold_data(1, features=["x"]).test_x.flatten().float().numpy())
@@ -104,7 +103,6 @@ def test_a_tiny_site_has_a_possible_interval_and_does_not_hide_the_gain_of_the_o
     assert sites.frame.query("site == 'tiny'")[["gain_low", "gain_high"]].dropna().to_numpy().tolist() == [[-1, 1]]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("level", [0, 20])
 def test_a_pooled_r2_is_shown_with_that_within_sites_if_their_levels_make_it(level: int) -> None:
     rng, north = np.random.default_rng(0), np.arange(300) % 2
@@ -136,7 +134,6 @@ def test_missing_seeds_are_named(groups, tmp_path) -> None:
     assert "unequal (Alone 1, Together 2)" in verdict
 
 
-@pytest.mark.repeats
 def test_a_name_without_a_font_is_a_number(groups) -> None:
     sites = report_of(groups).sites
     (table,) = sites.tables
@@ -152,7 +149,6 @@ def test_another_installed_font_is_found() -> None:
     )  # matplotlib has it in STIX, not in DejaVu Sans
 
 
-@pytest.mark.slow
 def test_findings_are_in_every_format_once(groups, tmp_path) -> None:
     report_of(groups).write(tmp_path, html=True, latex=True)
     finding = "column chol is constant (0) at north"

@@ -64,7 +64,6 @@ def hits(run, rows, site):
     return (run.predict(rows[["x"]], client=client)["prediction"] == rows["label"]).to_numpy(float)
 
 
-@pytest.mark.slow
 def test_a_site_is_measured_on_its_own_rows(hospitals) -> None:
     test, groups = hospitals
     run = groups["Joint"][0]
@@ -81,7 +80,6 @@ def test_a_rare_class_is_not_rounded_away() -> None:
     assert _shares_text({"no": 0.9983, "fraud": 0.0017}) == "fraud: 0.17%"
 
 
-@pytest.mark.repeats
 def test_the_interval_covers_seeds_and_rows(hospitals) -> None:
     test, groups = hospitals
     frame = report_of(groups).sites.frame.set_index(["site", "group"])

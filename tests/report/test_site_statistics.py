@@ -68,8 +68,6 @@ NOISE = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("name", NOISE)
 def test_noise_is_decided_in_at_most_one_report_of_twenty(name: str) -> None:
     rng, trials = np.random.default_rng(0), 200
@@ -80,7 +78,6 @@ def test_noise_is_decided_in_at_most_one_report_of_twenty(name: str) -> None:
     assert all(np.isfinite(mean.low) for _, mean in studies)
 
 
-@pytest.mark.slow
 def test_a_gain_of_a_tenth_in_auc_is_usually_decided() -> None:
     rng = np.random.default_rng(0)
     means = [simulated_study(rng, 100, signal=0.9, features=30)[1] for _ in range(40)]

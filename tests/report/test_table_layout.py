@@ -61,7 +61,6 @@ def test_scenarios_stand_above_the_values_in_one_piece(report):
         assert lower == "Method" + r" & $\beta$ = 0.1 & $\beta$ = 0.6" * 3 + r" \\"
 
 
-@pytest.mark.repeats
 def test_a_wider_table_is_split_between_scenarios():
     pieces = _pieces(_study("ABC", "123", "Dirichlet parameter").table().text("latex"))
     assert [re.findall(r"multicolumn\{3}\S+\{(\w)}", each) for each in pieces] == [["A", "B"], ["C"]]
@@ -138,7 +137,7 @@ def test_compare_takes_each_option_of_the_command(monkeypatch):
         fedsim.compare("methods", format="tex")
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.parametrize("options", ["10pt", "11pt", "twocolumn"])
 def test_six_columns_fit_the_page(report, tmp_path, options):
     body = report.table().text("latex") + report.table(value="time").text("latex") + report.text("latex")

@@ -25,7 +25,6 @@ def run(batch=2, model=Logistic, compute=ConstantCompute, lr=0.1, **limits):
     return fedsim.simulate(strategy, problem, system, stop=stop, clients=2, cohort=2)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("other", "unlike"),
     [
@@ -48,7 +47,6 @@ def test_a_report_with_flops_only_labels_peaks_of_benchmarks():
     assert "a100 is the peak of a benchmark" in line
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("by", "limits", "warns"),
     [("final", {}, False), ("mean", {}, True), ("final", {"time_limit": 0.3}, True), ("final", {"joules": 1}, True)],

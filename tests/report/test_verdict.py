@@ -90,7 +90,6 @@ def test_the_numbers_are_those_of_the_run_files(groups):
     assert re.fullmatch(r"Run a new study .* \d+ seeds to separate A from B\.", report.verdict[2])
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("labels", "seeds", "options", "wanted"),
     [
@@ -127,7 +126,6 @@ def test_a_diverged_method_does_not_compete_by_its_metric(groups, runs):
     assert verdict({"Wild": wild}, target=0.999) == "Nothing is ranked, because Wild has diverged."
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("limit", "name"), [("bytes", "traffic"), ("joules", "energy"), ("rounds", "rounds")])
 def test_the_budget_chooses_the_cost(runs, limit, name):
     settings = {"time_limit": None, limit: 100, "summary": {"stopped": limit}, "columns": {"joules": SECONDS}}
@@ -156,7 +154,6 @@ def test_evaluations_in_a_row_ignore_a_lucky_one(runs):
         make_report(lucky, in_a_row=0)
 
 
-@pytest.mark.repeats
 def test_the_terminal_has_one_table_of_100_columns(groups, capsys):
     long = {f"{label}, {'strategy.a_long_setting=0.001, ' * 2}": runs for label, runs in groups.items()}
     report = make_report(long, target=[0.5, 0.4], baseline=next(iter(long)))
@@ -180,7 +177,6 @@ def test_pages_have_the_percentages_of_the_terminal(groups, monkeypatch):
     assert "late accuracy" in report.overview.columns
 
 
-@pytest.mark.slow
 def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Path, capsys, monkeypatch):
     monkeypatch.setattr("fedsim.report.page._other_figures", lambda *_: [])
     label = "=[b]<i>*x*|"
@@ -200,7 +196,6 @@ def test_files_begin_with_the_verdict_and_labels_stay_text(groups, tmp_path: Pat
     assert "only method" not in printed
 
 
-@pytest.mark.repeats
 def test_the_verdict_counts_draws_and_further_names(groups, runs):
     assert "A wins 2 of 5 seeds, with 1 draw)" in verdict(only(groups, "AB"))
     assert "; E, F, G and H have failed" in verdict(only(groups, "AC"), failed=list("EFGH"))
@@ -212,7 +207,6 @@ def test_needed_seeds_are_rounded_up_to_coarser_steps():
     assert [_rounded(each) for each in (7, 19, 21, 41, 51, 91, 101, 251)] == [7, 19, 25, 45, 60, 100, 150, 300]
 
 
-@pytest.mark.repeats
 def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
     times = {"A": [10, 13, 21, 8, 16], "steady": [13, 17, 27, 10, 21], "noisy": [5, 60, 15, 40, 30]}
     report = make_report({label: runs(each) for label, each in times.items()}, target=0.5)

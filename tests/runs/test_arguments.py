@@ -145,8 +145,6 @@ CASES = [
 ]
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(8)
 @pytest.mark.parametrize(("label", "make"), CASES, ids=[f"{index} {each[0]}" for index, each in enumerate(CASES)])
 def test_other_arguments_are_another_group_with_a_label(label, make):
     runs = [simulate(make(value), seed) for seed, value in enumerate([2, 2, 3])]
@@ -157,7 +155,6 @@ def test_other_arguments_are_another_group_with_a_label(label, make):
         assert label.format(4 - len(members)) in text
 
 
-@pytest.mark.repeats
 def test_equal_arguments_form_one_group_however_they_are_given():
     same = [Own(), Own([1], fedsim.LocalSGD()), Own(value=np.array([1.0]), server=None, server_lr=1.0)]
     rules = [Named(2), Named(1).replace(pull=2.0), Named(pull=2.0, lr=0.1)]
@@ -207,7 +204,6 @@ def test_a_resume_rejects_other_arguments(tmp_path):
     assert simulate(Listing((50,)), rounds=2, resume=True, **more).metrics.equals(simulate(Listing([50]), 0, 2).metrics)
 
 
-@pytest.mark.repeats
 def test_a_long_text_is_not_stored_and_any_argument_is_accepted(tmp_path):
     class Raising:
         def __array__(self):
@@ -226,7 +222,6 @@ class Seeded(FedAvg):
         self._generator = np.random.default_rng(seed)
 
 
-@pytest.mark.repeats
 def test_a_strategy_that_gets_the_seed_of_its_run_is_one_method():
     assert len(group([simulate(Seeded(seed), seed) for seed in (0, 1)])) == 1
     assert len(group([simulate(Seeded(seed + 1), seed) for seed in (0, 1)])) == 2

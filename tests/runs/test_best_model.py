@@ -53,8 +53,6 @@ def models(folder: Path, prefix: str = "") -> dict[str, bytes]:
     }
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["batchnorm", "peers", "personal", "asynchronous"])
 def test_the_best_model_is_the_final_model_of_a_run_that_ends_in_the_best_round(kind: str, tmp_path: Path) -> None:
     run = simulate(kind, tmp_path / "long")
@@ -67,7 +65,6 @@ def test_the_best_model_is_the_final_model_of_a_run_that_ends_in_the_best_round(
     assert simulate(kind, tmp_path / "long", fedsim.Stop(rounds=1), overwrite=True).summary["round"] == 1
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("signals")
 def test_the_best_models_survive_a_resume_on_the_disk(tmp_path: Path) -> None:
     patient = fedsim.Stop(patience=3)
@@ -87,7 +84,6 @@ def test_the_best_models_survive_a_resume_on_the_disk(tmp_path: Path) -> None:
     assert models(out, "best_") == models(tmp_path / "whole", "best_") != models(out)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("resumed", [False, True])
 def test_patience_counts_new_models_only(tmp_path: Path, resumed: bool) -> None:
     def run(**more: Any) -> fedsim.Run:
@@ -142,14 +138,12 @@ def test_epsilon_does_not_cover_a_choice_by_examples_of_clients(caplog: pytest.L
     assert "does not cover the choice of the best model" in caplog.text
 
 
-@pytest.mark.repeats
 def test_a_deployment_saves_its_best_model_and_stops_early(tmp_path: Path) -> None:
     run = deployed(grid_of(tmp_path, "rounds=50", "patience=2", "local.lr=0", speeds=(0.25, 0.5, 1.0)))
     assert (run.summary["stopped"], run.summary["round"], run.summary["best"]["round"]) == ("patience", 2, 0)
     assert models(tmp_path / "out", "best_").keys() == models(tmp_path / "out").keys()
 
 
-@pytest.mark.slow
 def test_the_best_adapters_are_saved_for_peft(tmp_path: Path) -> None:
     two = pretrained.TwoClients("bert")
 

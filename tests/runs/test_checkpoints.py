@@ -121,7 +121,6 @@ REJECTED: dict[str, Any] = {
 }
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("case", REJECTED)
 def test_a_crafted_checkpoint_is_rejected_without_executing_code(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -271,12 +270,10 @@ def parts_written(tmp_path: Path, attribute: Any) -> int:
     return max(parts)
 
 
-@pytest.mark.repeats
 def test_each_checkpoint_writes_the_new_rows(tmp_path: Path) -> None:
     assert parts_written(tmp_path, 1) >= 5
 
 
-@pytest.mark.repeats
 def test_a_run_that_cannot_be_saved_writes_its_rows_by_age_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

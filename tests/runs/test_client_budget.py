@@ -74,7 +74,6 @@ def state_files(out: Path) -> set[Path]:
     return set(out.glob("checkpoint/state-*"))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RUNS)
 def test_the_budget_and_a_resume_change_no_result(name: str, tmp_path: Path) -> None:
     expected, out, files = RUNS[name](), tmp_path / "run", set()
@@ -91,8 +90,6 @@ def test_the_budget_and_a_resume_change_no_result(name: str, tmp_path: Path) -> 
     assert not (out / "checkpoint").exists()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("before", "after"), [(0, None), (None, 0)])
 def test_a_resumed_run_may_have_another_budget(
     before: float | None, after: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -105,7 +102,6 @@ def test_a_resumed_run_may_have_another_budget(
     assert hashes(interrupted(run, tmp_path / "run", lambda sim: sim.updates == 10)) == hashes(RUNS["scaffold"]())
 
 
-@pytest.mark.repeats
 def test_a_run_without_a_directory_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     counts: list[int] = []
@@ -139,7 +135,6 @@ def test_checkpoints_neither_load_nor_contain_the_state(tmp_path: Path, monkeypa
     assert [each[-1].item() for each in budget.loaded(folder.newest()).values()] == [3, 4, 5, 6, 7]
 
 
-@pytest.mark.repeats
 def test_the_older_checkpoint_is_used_if_a_state_is_damaged(tmp_path: Path) -> None:
     out = tmp_path / "run"
     crash(out)
@@ -150,7 +145,6 @@ def test_the_older_checkpoint_is_used_if_a_state_is_damaged(tmp_path: Path) -> N
     assert f"{file.name}: is damaged" in (out / "run.log").read_text()
 
 
-@pytest.mark.repeats
 def test_a_stopped_run_can_be_overwritten(tmp_path: Path) -> None:
     crash(tmp_path / "run")
     RUNS["scaffold"](out=tmp_path / "run", overwrite=True)
@@ -190,7 +184,6 @@ def test_the_command_line_checks_the_budget(tmp_path: Path, capsys: pytest.Captu
     assert "checkpoint.client_gigabytes=-1: must be" in capsys.readouterr().err
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("make", "more", "is_large", "remedy"),
     [
@@ -224,7 +217,6 @@ def test_a_run_that_will_not_fit_is_warned_with_the_setting(
 
 @pytest.mark.parametrize("concurrency", [40, 100])
 @pytest.mark.parametrize("sigma", [0.2, 1.0])
-@pytest.mark.slow
 def test_the_estimate_of_versions_follows_the_devices(sigma, concurrency, monkeypatch):
     monkeypatch.setattr(large_models, "LARGE_MODEL", 1)
     counted, estimates = [], []
@@ -251,7 +243,6 @@ def test_the_memory_of_a_container_counts(tmp_path: Path, monkeypatch: pytest.Mo
     assert resources.usable_memory() == 1000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("in_memory", [0, 3, 40])
 def test_a_disk_that_client_state_fills_still_takes_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: int

@@ -53,7 +53,6 @@ def test_the_rows_are_those_of_a_plain_loop():
     np.testing.assert_allclose(run.client_metrics[["round", "client", "loss", "accuracy"]], due, rtol=1e-5)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("strategy", "more"), [(FedAvg, {}), (FedBuff, {"eval_seconds": 2.0})])
 def test_the_stored_rows_give_the_means_and_the_final_values(tmp_path, monkeypatch, strategy, more):
     monkeypatch.setattr(Recorder, "FLUSH_SECONDS", -1)  # the first part is written before any personal model exists
@@ -83,7 +82,6 @@ def stopped_in(round, out, **more):
         simulate(out=out, observer=fail, **more)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("events", [1, 5, 1000])
 def test_a_resume_drops_the_rows_after_its_checkpoint(tmp_path, monkeypatch, events):
     monkeypatch.setattr(Recorder, "FLUSH_SECONDS", -1)
@@ -96,7 +94,6 @@ def test_a_resume_drops_the_rows_after_its_checkpoint(tmp_path, monkeypatch, eve
     )
 
 
-@pytest.mark.repeats
 def test_a_checkpoint_without_the_table_gets_the_later_rows(tmp_path, monkeypatch):
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(ClientMetrics, "key", None)
@@ -107,7 +104,6 @@ def test_a_checkpoint_without_the_table_gets_the_later_rows(tmp_path, monkeypatc
     assert run.client_metrics["round"].unique().tolist() == [4, 5]
 
 
-@pytest.mark.repeats
 def test_a_folder_has_the_rows_of_all_its_runs(tmp_path):
     runs = [simulate(rounds=2, seed=seed, out=tmp_path / str(seed)) for seed in range(3)]
     shutil.rmtree(tmp_path / "1/client_metrics.parquet")
@@ -116,7 +112,6 @@ def test_a_folder_has_the_rows_of_all_its_runs(tmp_path):
     assert table.loss[table.seed == 2].tolist() == runs[2].client_metrics.loss.tolist()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("every", [0, 2])
 def test_epsilon_does_not_cover_the_table(every):
     run = simulate(FedAvg(weighting="uniform"), rounds=1, privacy=GaussianNoise(), client_eval_every=every)
@@ -146,7 +141,6 @@ def test_own_models_give_a_clustered_method_the_score_of_its_groups():
     assert 0.4 < undeclared.metrics.personal_accuracy.iloc[-1] < 0.6
 
 
-@pytest.mark.slow
 def test_clients_that_are_kept_offline_are_evaluated():
     run = manual.snippet_with("class Unseen", "docs/how-to/personal.md").run()["run"]
     assert run.events.client.max() < 80
@@ -154,7 +148,6 @@ def test_clients_that_are_kept_offline_are_evaluated():
     assert unseen[10] > 0.5 > unseen[0]
 
 
-@pytest.mark.repeats
 def test_fine_tuning_starts_from_each_clients_score_of_the_global_model(tmp_path):
     before = simulate(FedAvg(), out=tmp_path).clients.loss
     tuned = simulate(Local(), rounds=2, initial=tmp_path / "model.safetensors").client_metrics

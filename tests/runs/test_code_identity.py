@@ -71,8 +71,6 @@ RUNS = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RUNS)
 def test_a_part_of_the_user_is_hashed_and_saved(name: str, own: Any) -> None:
     def simulate(**more: Any) -> fedsim.Run:
@@ -121,7 +119,6 @@ FOREIGN = {"_target_": "theirs.code"}
 FLWR = {"_target_": "fedsim.data.partitions.FlwrDatasets", "partitioner": "theirs.code"}
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(
     ("group", "settings", "key"),
     [

@@ -88,8 +88,6 @@ def stopped(problem: fedsim.Problem, out: Path) -> None:
         simulate(problem, out=out, observer=stop)
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_a_run_is_resumed_on_the_same_data_only(tmp_path: Path, kind: str) -> None:
     make, path = PROBLEMS[kind], saved(tmp_path / "a.npz")
@@ -135,7 +133,6 @@ class Loaded(Relabelled):
     data_depends_on_seed = False
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [Mixed, Relabelled, Grandchild, Loaded])
 def test_data_that_a_subclass_prepares_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
     monkeypatch.chdir(tmp_path)
@@ -153,7 +150,6 @@ def test_data_that_a_subclass_prepares_count(tmp_path: Path, monkeypatch: pytest
     assert simulate(kind(data, Logistic()), out=out, resume=True).manifest["changed_on_resume"] == []
 
 
-@pytest.mark.repeats
 def test_the_hooks_of_a_module_are_no_data(tmp_path: Path) -> None:
     def hooked() -> torch.nn.Module:
         module = torch.nn.Linear(4, 3)
@@ -171,7 +167,6 @@ def test_a_subclass_that_cannot_be_hashed_runs_with_a_warning(tmp_path: Path, ca
     assert "give it a method data_sha256" in caplog.text
 
 
-@pytest.mark.repeats
 def test_a_run_with_the_hash_of_its_base_class_goes_on(tmp_path: Path) -> None:
     """Releases 0.2.0 and 0.3.0 have stored this hash."""
     make, path = PROBLEMS["subclass"], saved(tmp_path / "a.npz")
@@ -239,7 +234,6 @@ def groups(*paths: Path) -> dict[str, list[int]]:
     return {label: [run.seed for run in members] for label, members in found.items()}
 
 
-@pytest.mark.repeats
 def test_reports_keep_runs_on_different_data_apart(tmp_path: Path) -> None:
     path = saved(tmp_path / "a.npz")
     old = simulate(PROBLEMS["file"](path), out=tmp_path / "old0").manifest["data_sha256"]
@@ -254,8 +248,6 @@ def test_reports_keep_runs_on_different_data_apart(tmp_path: Path) -> None:
     }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["own", "subclass"])
 def test_seeds_with_data_of_their_own_are_one_group(tmp_path: Path, kind: str) -> None:
     path = saved(tmp_path / "a.npz")
@@ -264,7 +256,6 @@ def test_seeds_with_data_of_their_own_are_one_group(tmp_path: Path, kind: str) -
     assert list(groups(tmp_path).values()) == [[0, 1]]
 
 
-@pytest.mark.repeats
 def test_an_own_problem_may_say_that_its_data_are_loaded(tmp_path: Path) -> None:
     class LoadedMean(Mean):
         data_depends_on_seed = False
@@ -274,7 +265,6 @@ def test_an_own_problem_may_say_that_its_data_are_loaded(tmp_path: Path) -> None
     assert len(groups(tmp_path)) == 2
 
 
-@pytest.mark.repeats
 def test_data_that_are_said_to_depend_on_the_seed_and_do_not_are_told_of(tmp_path: Path) -> None:
     for seed in range(3):
         simulate(Mean(saved(tmp_path / "a.npz", X + (seed == 2))), out=tmp_path / str(seed), seed=seed)
@@ -284,7 +274,6 @@ def test_data_that_are_said_to_depend_on_the_seed_and_do_not_are_told_of(tmp_pat
     assert "runs differ in data, not only in the seed (" in said[0]
 
 
-@pytest.mark.repeats
 def test_the_manifest_names_the_data(tmp_path: Path) -> None:
     data = Dataset(X, Y, X, Y, 3)  # type: ignore[arg-type]
     run = simulate(fedsim.Classification(data, Logistic(), Iid()), out=tmp_path / "run")
@@ -292,7 +281,6 @@ def test_the_manifest_names_the_data(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "run/manifest.json").read_text())["data_sha256"] == run.manifest["data_sha256"]
 
 
-@pytest.mark.slow
 def test_a_sweep_leaves_alone_what_is_complete_on_the_same_data_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -311,7 +299,6 @@ def test_a_sweep_leaves_alone_what_is_complete_on_the_same_data_only(
     assert "out=sweep/fedavg: has a run on other data; give another directory" in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 def test_traces_of_devices_count_by_their_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 

@@ -144,7 +144,6 @@ def test_the_state_of_a_loguru_logger_does_not_count():
     assert hashed(source.replace("?", "1")) == hashed(source.replace("?", "2"))
 
 
-@pytest.mark.slow
 def test_another_process_has_the_same_hashes():
     script = f"exec(open({__file__!r}).read()); print(*(hashed(each.replace('?', '1')) for each in VALUES))"
     output = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": "7"})

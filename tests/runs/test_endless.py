@@ -9,7 +9,6 @@ from fedsim.cli.main import main
 from fedsim.strategies.fedavg import FedAvg
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "words",
     [

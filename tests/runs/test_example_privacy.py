@@ -45,7 +45,6 @@ def from_events(run):
     return [Releases(count, noise, min(1, 4 / max(n, 1))) for count, noise, n in columns]
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(("n", "batch", "noise", "steps"), ORACLES)
 def test_epsilon_is_that_of_opacus(n, batch, noise, steps):
     accountant = pytest.importorskip("opacus.accountants").RDPAccountant()
@@ -59,7 +58,6 @@ def test_the_search_finds_the_best_order(rate, noise):
         assert epsilon_of_steps(steps, noise, rate, 1e-5) == pytest.approx(epsilon(steps, noise, 1e-5, rate), rel=1e-9)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [lambda: FedAvg(RULE, round=Round(over_selection=2)), lambda: FedBuff(RULE)])
 def test_every_task_counts_also_if_its_update_is_not_used(strategy):
     run = private(strategy(), ExampleNoise(), 6, system=fedsim.System(faults=Faults(dropout=0.3)))
@@ -76,8 +74,6 @@ def test_a_row_of_the_metrics_counts_the_rounds_before_it():
     assert list(run.metrics["epsilon"]) == pytest.approx([epsilon(2 * rounds, 1.1, 1e-5, rate) for rounds in range(4)])
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_absent", [False, True])
 @pytest.mark.parametrize(
     "strategy",
@@ -92,7 +88,6 @@ def test_clients_spend_their_budget_and_the_run_ends(strategy, is_absent):
         assert not samples or epsilon(steps, 2, 1e-5, rate) <= 2 < epsilon(steps + 2, 2, 1e-5, rate)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedBuff, DFedAvg])
 def test_each_client_gets_the_noise_for_its_epsilon(strategy):
     run = private(strategy(RULE), ExampleNoise(epsilon=3, tasks=3))
@@ -179,7 +174,6 @@ def test_a_delta_that_allows_to_publish_an_example_gets_a_warning(delta, warns, 
     assert ("take < 1 / 25" in caplog.text) == warns
 
 
-@pytest.mark.repeats
 def test_a_resumed_run_has_the_same_bits_and_epsilons(tmp_path):
     def stop(sim):
         if sim.round == 2:
@@ -208,7 +202,6 @@ def test_a_continued_run_counts_the_tasks_that_started_at_its_first_end(tmp_path
     assert list(whole.events["steps"]) == list(continued.events["steps"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedfix", "fedcompass"])
 def test_a_larger_budget_brings_clients_back(tmp_path, capsys, strategy):
     words = "data=digits model.hidden=[4] clients=3 partition=iid privacy=examples local.batch_size=100 eval_every=0"
@@ -224,7 +217,6 @@ def test_a_larger_budget_brings_clients_back(tmp_path, capsys, strategy):
     assert 4 < run.guarantee.epsilon <= 6
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", [0, 1])
 def test_the_run_of_the_initial_model_counts(tmp_path, seed):
     first = private(FedAvg(RULE), ExampleNoise(), 4, out=tmp_path / "first")

@@ -28,7 +28,6 @@ def simulate(strategy: fedsim.Strategy, rounds: int = 2, **more: Any) -> fedsim.
     return fedsim.simulate(strategy, fedsim.Quadratic(125), stop=fedsim.Stop(rounds=rounds), clients=20, **more)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("make", "rounds", "is_large"),
     [(FedAvg, 2, False), (Scaffold, 1, False), (Scaffold, 2, True), (FedVARP, 2, True), (DFedAvg, 1, True)],
@@ -55,7 +54,6 @@ def test_a_first_round_that_cannot_fit_is_rejected(
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.repeats
 def test_each_run_has_the_warning_in_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "usable_memory", lambda: 10_000)
     for name in ("first", "second"):  # the terminal shows it only once
@@ -63,7 +61,6 @@ def test_each_run_has_the_warning_in_its_log(tmp_path: Path, monkeypatch: pytest
         assert (tmp_path / name / "run.log").read_text().count("WARNING this run will probably not fit") == 1
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("p", "rounds"), [(0.1, 10), (0.1, 40), (1.0, 2)])
 def test_the_estimate_counts_the_states_of_clients_that_are_online(p: float, rounds: int) -> None:
     counts, estimates = [], []

@@ -71,7 +71,6 @@ def test_an_observer_can_keep_the_simulation_and_read_it_later(alive: Alive) -> 
     assert alive() == set()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("part", ["evaluation", "tasks", "links", "tasks.preparation"])
 def test_an_observer_can_keep_a_part_and_read_it_later(part: str, alive: Alive) -> None:
     kept: list[Any] = []
@@ -85,8 +84,6 @@ def test_an_observer_can_keep_a_part_and_read_it_later(part: str, alive: Alive) 
     assert alive() == set()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [*every_strategy.NAMES, *every_strategy.SMALLEST])
 def test_every_strategy(name: str, alive: Alive) -> None:
     torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports parts of torch that keep their callers' frames
@@ -97,8 +94,6 @@ def test_every_strategy(name: str, alive: Alive) -> None:
     assert alive() == set()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -133,7 +128,6 @@ def test_a_run_whose_clients_raise(alive: Alive) -> None:
     assert alive() == set()
 
 
-@pytest.mark.repeats
 def test_a_run_that_is_interrupted_rejected_and_resumed(alive: Alive) -> None:
     def interrupt(sim: Simulation) -> None:
         if sim.updates:
@@ -149,14 +143,11 @@ def test_a_run_that_is_interrupted_rejected_and_resumed(alive: Alive) -> None:
     assert alive() == set()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_runs_that_a_sweep_prepares_in_its_own_process(alive: Alive) -> None:
     assert main(f"run -m -j 1 {DIGITS} strategy=fedavg,fedbuff out=sweep".split()) == 0
     assert alive() == set()
 
 
-@pytest.mark.slow
 def test_runs_with_flower(alive: Alive, tmp_path: Path) -> None:
     from flwr.serverapp.strategy import FedAvg as FlowerFedAvg
     from support import app_grid, flower_apps, grids

@@ -141,7 +141,6 @@ REPEATED = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("signals")
 @pytest.mark.parametrize("name", SAVED | REPEATED)
 def test_a_resumed_run_equals_the_whole_one(name, tmp_path):
@@ -186,7 +185,6 @@ class Inserting(FedAvg):
         return super().aggregate(fed, replies)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("most", [5, 1000])
 def test_a_run_that_goes_on_with_copies_keeps_the_numbers_of_its_local_rule(most, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(given_objects, "MOST", most)
@@ -215,11 +213,9 @@ COLLECTED = {
 }
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 @pytest.mark.parametrize("program", ["script", "notebook", "script with a file"])
 @pytest.mark.parametrize("name", COLLECTED)
-@pytest.mark.sample(6)
 def test_runs_that_share_their_results_have_each_row_once(name, program, order, tmp_path, monkeypatch):
     make, add = COLLECTED[name]
     results, done = make(), {}
@@ -240,7 +236,6 @@ def test_runs_that_share_their_results_have_each_row_once(name, program, order, 
             assert one == other
 
 
-@pytest.mark.repeats
 def test_a_notebook_loses_only_the_rows_that_a_failed_run_added_after_its_checkpoint(tmp_path):
     rows = []
 

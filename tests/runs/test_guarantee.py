@@ -58,7 +58,6 @@ class Pull(Quadratic):
         self.centres[:4], self.centres[4:] = -1000.0, 1000.0
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("make", "neighbours"),
     [
@@ -86,8 +85,6 @@ def test_epsilon_is_that_of_the_measured_sensitivity(make: Any, neighbours: str)
     assert stated["epsilon"] == pytest.approx(epsilon(1, 3 / sensitivity, 1e-5))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "make",
     [
@@ -154,8 +151,6 @@ def table() -> Dataset:
     return Dataset.from_arrays(x, x[:, 0] > 0)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["naive", "frozen_a", "stacked", "exact", "fedadmm"])
 def test_the_change_is_clipped_and_not_the_state(method: str) -> None:
     def model(clip: float | None, rounds: int = 2) -> torch.Tensor:
@@ -175,7 +170,6 @@ def test_the_change_is_clipped_and_not_the_state(method: str) -> None:
 # ---- privacy.epsilon -----------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("round", "settings", "more"),
     [
@@ -209,7 +203,6 @@ def test_a_resumed_run_keeps_its_noise_and_what_it_clips(noise_by: str, tmp_path
     assert (hashes(resumed), resumed.guarantee) == (hashes(whole), whole.guarantee)
 
 
-@pytest.mark.repeats
 def test_seeds_with_different_noise_have_one_configuration() -> None:
     runs = [simulate(fedavg(), GaussianNoise(epsilon=8), seed=seed, stop=Stop(rounds=20)) for seed in range(4)]
     assert len({run.guarantee.noise_multiplier for run in runs}) > 1

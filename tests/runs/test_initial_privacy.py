@@ -75,7 +75,6 @@ def test_a_strategy_with_its_own_noise_counts_the_initial_model() -> None:
     assert second.guarantee.epsilon == pytest.approx(spider(None, 3).guarantee.epsilon)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "origin", [{"privacy": None}, {"data": 1}, {"clients": 3}, {"partition": Dirichlet()}, "copy", "damaged"]
 )
@@ -97,7 +96,6 @@ def test_a_file_that_the_run_has_not_written_is_not_covered() -> None:
     assert trained(None, 1, initial=FIRST).guarantee.not_covered == UNCOVERED
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("sampling", ["binomial", "fixed"])
 def test_the_releases_of_an_earlier_release_follow_from_its_epsilon(sampling: str) -> None:
     trained("first", 4, sampling)

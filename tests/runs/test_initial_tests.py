@@ -37,8 +37,6 @@ def run_and_rows(text):
     return run, set(trained[:, 0].tolist()), set(np.concatenate(tested)[:, 0].tolist())
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("both", "change"),
     [
@@ -67,7 +65,6 @@ def test_the_warning_comes_exactly_if_test_rows_were_trained_on(both, change, ca
     assert caplog.text.count(text) == str(make_report([run]).warnings).count(text) == bool(trained & tested)
 
 
-@pytest.mark.repeats
 def test_the_warning_follows_the_model_into_further_runs():
     run_and_rows("out=first")
     run_and_rows("data.path=new.csv initial=first/model.safetensors out=second")

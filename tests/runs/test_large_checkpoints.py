@@ -49,7 +49,6 @@ def simulate(out: Path | None, count: int = 1, size: int = 10**6, rounds: int = 
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 1000])
 def test_a_state_is_checked_written_and_read_without_a_copy(tmp_path: Path, count: int) -> None:
     size, schedule = 4 * 10**7, fedsim.CheckpointSchedule(keep_final=True)
@@ -105,13 +104,11 @@ def limit_disk(monkeypatch: pytest.MonkeyPatch, folder: Path, capacity: float) -
     monkeypatch.setattr(checkpoint, "LARGEST_RESERVE", 10**5)
 
 
-@pytest.mark.repeats
 def test_room_for_two_checkpoints_is_enough(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     limit_disk(monkeypatch, tmp_path, 2.5e6)
     assert simulate(tmp_path / "run").finished
 
 
-@pytest.mark.repeats
 def test_a_checkpoint_stays_if_the_next_one_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         limit_disk(patch, tmp_path, 1.5e6)
@@ -134,7 +131,6 @@ def test_a_damaged_checkpoint_makes_room_and_not_the_good_one(tmp_path: Path, mo
     assert folder.newest() == "older"
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "costs", "gaps", "logged"),
     [
@@ -177,7 +173,6 @@ def test_only_the_default_interval_grows_with_the_usual_duration(
     assert all(logged in line for line in lines)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("name", "words", "expected"),
     [
@@ -201,7 +196,6 @@ def test_the_default_of_earlier_releases_resumes_as_auto(tmp_path, monkeypatch, 
     assert "taken from this command line" not in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("release", "expected"), [("0.7.0", "auto"), (fedsim.__version__, 60)])
 def test_the_default_of_an_earlier_deployment_resumes_as_auto(tmp_path, monkeypatch, release, expected):
     from fedsim.flower.messages import DeploymentConfig

@@ -48,8 +48,6 @@ def files(path: str) -> dict[Path, bytes]:
     return {each: each.read_bytes() for each in Path(path).rglob("*") if each.is_file()}
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "budgets", "more"),
     [
@@ -67,7 +65,6 @@ def test_a_continued_run_equals_one_long_run(kind: Any, budgets: list[dict[str, 
     assert len(list(Path("run/checkpoint").glob("checkpoint-*"))) == 1
 
 
-@pytest.mark.slow
 def test_the_command_continues_only_with_the_final_state_and_a_larger_budget(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -90,7 +87,6 @@ def test_the_command_continues_only_with_the_final_state_and_a_larger_budget(
     assert fedsim.load("run").manifest["final_state"]
 
 
-@pytest.mark.slow
 def test_a_kill_at_any_write_leaves_a_run_that_the_same_command_completes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert main([*QUICK, "rounds=3", "out=long"]) == main([*QUICK, "rounds=2", KEEP, "out=run"]) == 0
     rename, copies = os.replace, []
@@ -121,7 +117,6 @@ def test_noise_for_an_epsilon_allows_no_more_rounds() -> None:
         simulate(UNIFORM, "run", {"rounds": 4}, privacy=privacy, resume=True)
 
 
-@pytest.mark.repeats
 def test_the_default_rounds_do_not_cut_a_budget_short_silently(caplog: pytest.LogCaptureFixture) -> None:
     assert main([*QUICK, "time_limit=1e6", "local.steps=1", "out=run"]) == 0
     line = fedsim.load("run").summary["cut_short"]
@@ -132,7 +127,6 @@ def test_the_default_rounds_do_not_cut_a_budget_short_silently(caplog: pytest.Lo
     assert not cut_short({"rounds": 100, "updates": 9}, {}, "updates")
 
 
-@pytest.mark.repeats
 def test_a_link_to_a_folder_is_a_folder() -> None:
     Path("real").mkdir()
     Path("link").symlink_to("real")

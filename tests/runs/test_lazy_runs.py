@@ -42,7 +42,6 @@ def test_a_resumed_run_has_the_same_hash(tmp_path: Path) -> None:
     assert resumed.manifest["model_sha256"] == simulate().manifest["model_sha256"]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_hash() -> None:
     from fedsim.pool.ray import RayPool
@@ -50,7 +49,6 @@ def test_ray_gives_the_same_hash() -> None:
     assert simulate(pool=RayPool(2)).manifest["model_sha256"] == simulate().manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_the_example_in_the_docs_learns(capsys: pytest.CaptureFixture[str]) -> None:
     code = manual.snippet_with("def collate", "docs/how-to/images.md").text
     with torch.random.fork_rng():

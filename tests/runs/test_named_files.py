@@ -53,8 +53,6 @@ def run(*words):
     return Assembly(*composed(*words)).run()
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("group", FILES)
 def test_a_rewritten_file_is_named(group, capsys):
     settings = composed(*written(group, 1), "out=old")
@@ -71,12 +69,10 @@ def test_a_rewritten_file_is_named(group, capsys):
         assert "the content of input.csv" in line
 
 
-@pytest.mark.repeats
 def test_a_partition_may_be_written_for_each_seed():
     assert not origin_warnings({"a": [run(*written("partition", seed), f"seed={seed}") for seed in (1, 2)]})
 
 
-@pytest.mark.repeats
 def test_a_rewritten_initial_model_is_named():
     words = written("partition", 1)
     run(*words, "out=start")
@@ -87,7 +83,6 @@ def test_a_rewritten_initial_model_is_named():
     assert changed_files(*settings, old.manifest) == ["start/model.safetensors"]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("path", [FILE, str(FILE)])
 def test_the_path_of_an_own_class_counts(path):
     class Mine(fedsim.Ring):
@@ -101,8 +96,6 @@ def test_the_path_of_an_own_class_counts(path):
     assert "the content of input.csv" in origin_warnings({"a": runs})[0]
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_sweep_warns_and_repeats_its_runs_on_request(capsys):
     sweep = ["run", "-m", "-j", "1", "rounds=1", "out=sweep", *written("compute", 1)]
     assert main(sweep) == 0

@@ -86,7 +86,6 @@ def test_no_other_name_is_trusted(settings):
     assert "not part of fedsim" in foreign_code({"optimizer": section | settings})
 
 
-@pytest.mark.slow
 def test_a_sweep_takes_fixed_arguments():
     assert main(["run", "-m", *command("torch.optim.RMSprop")[1:], "seed=0,1"]) == 0
     (first,) = (each for each in fedsim.load("run") if each.seed == 0)
@@ -113,7 +112,6 @@ def test_an_untrusted_study_imports_no_function(capsys):
     assert "her_optimizer" not in sys.modules
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("make", "flags"), [("torch.optim.RMSprop", []), ("her_optimizer.make", ["--trust"])])
 def test_a_study_gives_the_model_of_python(make, flags):
     write_study(make)

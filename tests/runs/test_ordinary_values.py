@@ -49,7 +49,6 @@ def test_a_checkpoint_restores_their_types(tmp_path):
     assert repr(Restorer({}, pytest.fail).restore(torch.load(tmp_path / "state", weights_only=True))) == repr(VALUES)
 
 
-@pytest.mark.repeats
 def test_two_dtypes_are_two_groups(tmp_path):
     for seed, dtype in enumerate([torch.float16, torch.float16, torch.float32, torch.float32]):
         stored(dtype, tmp_path / str(seed), seed=seed)

@@ -40,7 +40,6 @@ def test_tensors_and_numpy_numbers_are_columns(tmp_path: Path) -> None:
     assert stored.summary["metrics"]["flag"] == 1
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("value", [torch.ones(2), np.ones(0), "0.5", [1.0], {"a": 1}, 1j])
 def test_other_values_fail_by_name_before_training(value: Any, tmp_path: Path) -> None:
     with pytest.raises(fedsim.SimulationError, match=r"metric 'mine' of Logged.metrics\(\): .* must be one number"):
@@ -67,7 +66,6 @@ class Counting(FedAvg):
         return {"global": fed.model / self.calls}
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("options", [{}, {"eval_every": 0}, {"eval_seconds": 7.0}])
 def test_the_view_global_is_saved(options: dict[str, Any], tmp_path: Path) -> None:
     expected = {name: each / 2 for name, each in run(FedAvg()).model.items()}
@@ -80,7 +78,6 @@ def test_a_view_that_changes_with_each_call_is_saved_as_evaluated(tmp_path: Path
     assert run(FedAvg(), initial=tmp_path / "model.safetensors").metrics.distance[0] == reported
 
 
-@pytest.mark.repeats
 def test_personal_models_share_the_layers_of_the_view(tmp_path: Path) -> None:
     words = "data=digits", "clients=4", "rounds=1", "problem.private=head", "problem.client_test=0.2"
     parts = assembled("fedavg", *words, "checkpoint.own_models=true", out=tmp_path)
@@ -92,8 +89,6 @@ def test_personal_models_share_the_layers_of_the_view(tmp_path: Path) -> None:
 WITHOUT_GLOBAL_MODEL = {"fedproto", "hyperfl", "local"}
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", sorted({*NAMES, *SMALLEST} - WITHOUT_GLOBAL_MODEL))
 def test_the_file_of_each_strategy_has_the_reported_metrics(name: str, tmp_path: Path) -> None:
     usual = ["data=digits", "model=logistic", "clients=10", "cohort=5", *SMALL_OTHERWISE.get(name, ())]
@@ -108,7 +103,6 @@ def test_the_file_of_each_strategy_has_the_reported_metrics(name: str, tmp_path:
         assert (predicted == problem.test_y.numpy()).mean() == pytest.approx(reported["accuracy"])
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("name", sorted(WITHOUT_GLOBAL_MODEL))
 def test_a_start_from_a_model_that_was_not_evaluated_warns(name: str, tmp_path: Path, caplog: Any) -> None:
     parts = assembled(name, *SMALLEST[name], "rounds=1", out=tmp_path)

@@ -75,7 +75,6 @@ def check_classes(predicted: pd.DataFrame, labels: Any, metrics: Any) -> None:
     assert (predicted["prediction"].to_numpy() == np.asarray(labels)).mean() == pytest.approx(metrics["accuracy"])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings",
     ["model.batch_norm=true", "strategy=fedbuff strategy.buffer_size=2", "data.label=old problem.loss=binary"],
@@ -92,7 +91,6 @@ def test_rows_in_any_order_give_the_reported_metrics_without_the_data(settings: 
     assert repr(run).startswith("<Run fed")
 
 
-@pytest.mark.repeats
 def test_numbers_and_several_labels() -> None:
     run = trained(
         "data=table data.path=rows data.scaling=features data.features=[age] data.label=old problem=regression"
@@ -133,7 +131,6 @@ def test_the_command_keeps_text_as_text_and_files_of_the_user(capsys: pytest.Cap
     assert main(["predict", "run", "rows/test.csv"]) == 2
 
 
-@pytest.mark.repeats
 def test_personal_models_are_chosen_by_client() -> None:
     personal = "problem.private=head problem.client_test=0.2 checkpoint.own_models=true"
     run = trained(f"{TABLE} data.client=site partition=natural model.hidden=4 {personal}")
@@ -146,7 +143,6 @@ def test_personal_models_are_chosen_by_client() -> None:
     assert not run.predict(TEST, client="west").equals(run.predict(TEST, client="east"))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", [range(6), [f"{each:02}" for each in range(6)], range(100, 106)])
 def test_a_name_that_is_a_number_never_gets_the_model_of_another_client(names: Any) -> None:
     table = TRAIN.assign(site=np.resize(list(names), len(TRAIN)))
@@ -168,7 +164,6 @@ def test_a_name_that_is_a_number_never_gets_the_model_of_another_client(names: A
         assert run.predict(TEST, client=1).equals(run.predict(TEST, client=drawn[1]))
 
 
-@pytest.mark.repeats
 def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
     first = trained(TABLE)
     TEST[TEST["colour"] == "red"].assign(age=TEST["age"] + 9).to_csv("rows/train.csv", index=False)
@@ -185,7 +180,6 @@ def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
 PIXELS = np.random.default_rng(0).integers(0, 256, (20, 5, 6, 3), dtype=np.uint8)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", ["data.size=4", "data.lazy=true", "data.scaling=none local.lr=1e-7"])
 def test_images(settings: str) -> None:
     for at, pixels in enumerate(PIXELS):
@@ -205,7 +199,6 @@ def test_images(settings: str) -> None:
     assert len(run.predict(Image.new("L", (50, 20)))) == 1
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("x", [PIXELS[..., 0], PIXELS / 255, PIXELS.reshape(20, -1)], ids=["grey", "floats", "rows"])
 def test_arrays(x: np.ndarray) -> None:
     y = np.arange(20) % 2
@@ -264,7 +257,6 @@ def test_lazy_examples_of_different_lengths() -> None:
         check_classes(run.predict(inputs), np.arange(7) % 2, run.summary["metrics"])
 
 
-@pytest.mark.repeats
 def test_code_of_a_stranger_needs_trust(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     code = "import pathlib, torch\npathlib.Path('imported').touch()\ndef make():\n    return torch.nn.Linear(4, 3)\n"
     Path("named_by_a_run.py").write_text(code)
@@ -288,7 +280,6 @@ def test_code_of_a_stranger_needs_trust(monkeypatch: pytest.MonkeyPatch, capsys:
     del sys.modules["named_by_a_run"]
 
 
-@pytest.mark.repeats
 def test_a_run_is_resumed_with_the_encoding_that_it_began_with() -> None:
     def stop(sim: Any) -> None:
         if sim.round:
@@ -324,7 +315,6 @@ def test_runs_of_an_earlier_release_fit_the_encoding_again() -> None:
         fedsim.load(release / "complete/fedadam").predict(test)
 
 
-@pytest.mark.slow
 def test_pretrained_models(tmp_path: Path) -> None:
     save_inputs(tmp_path)
     test = reviews().iloc[fixed_split(np.arange(60) % 2)[1]]

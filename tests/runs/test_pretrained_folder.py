@@ -21,7 +21,7 @@ from fedsim.configuration.compose import compose_run
 from fedsim.problems.pretrained.huggingface import HuggingFace
 from fedsim.strategies.fedavg import FedAvg
 
-pytestmark = [needs("transformers"), needs("peft"), pytest.mark.slow]
+pytestmark = [needs("transformers"), needs("peft")]
 
 TEXTS = "data=table data.path=rows.csv data.text=text data.label=label"
 IMAGES = "data=image_folder data.path=photos"

@@ -36,7 +36,6 @@ def private(strategy, rounds=4, cohort=2, updates=None, tasks=None, time_limit=N
     )
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("strategy", "settings", "tasks"),
     [
@@ -59,7 +58,6 @@ def test_a_known_plan_is_spent_at_the_end_of_the_run(strategy, settings, tasks, 
     assert "privacy.epsilon=3" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [lambda: FedCompass(FREE, 2, 6), lambda: AfaCd(FREE, max_steps=6)])
 def test_the_noise_suits_the_longest_tasks_of_a_strategy_that_chooses_them(strategy, caplog):
     done, longest = private(strategy()), private(FedAvg(FREE.replace(steps=6)))
@@ -100,7 +98,6 @@ def test_a_plan_that_may_not_hold_is_announced(strategy, settings, warning, capl
     assert done.guarantee.epsilon <= 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_every_strategy_makes_its_rounds_and_spends_its_epsilon_or_warns(name, tmp_path, caplog):
     settings = "data=digits model=logistic partition=iid clients=6 cohort=3 rounds=5 eval_every=0 local.batch_size=150"

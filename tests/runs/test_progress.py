@@ -13,7 +13,6 @@ from fedsim.runs.monitoring import tracking as progress
 from fedsim.strategies.fedavg import FedAvg
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("limits", "share"),
     [

@@ -69,8 +69,6 @@ def test_one_evaluation_apart_with_every_seed_is_no_certainty():
     assert far.p < 0.01 < 0.05 < close.p
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("seeds", "budget", "step"), [(3, math.inf, 10), (10, 30, 0)])
 def test_eight_equal_methods_differ_in_at_most_one_study_of_twenty(seeds, budget, step):
     rng, studies, false = np.random.default_rng(1), 200, 0
@@ -81,7 +79,6 @@ def test_eight_equal_methods_differ_in_at_most_one_study_of_twenty(seeds, budget
     assert false <= stats.binom.ppf(0.99, studies, 0.05)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seeds", [2, 3, 10])
 def test_intervals_cover_the_truth(seeds):
     rng, studies, covered = np.random.default_rng(2), 1000, np.zeros(2)
@@ -141,7 +138,6 @@ def test_with_one_seed_only_the_best_is_marked():
     assert Ranking({"b": sample([2]), "a": sample([1])}).best == ["a"]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", ["metric", "cost", "misses"])
 def test_marks_never_contradict_the_order_of_the_means(kind):
     rng, gaps, ties, sign = np.random.default_rng(3), 0, 0, -1 if kind == "metric" else 1

@@ -178,13 +178,11 @@ def test_a_name_with_one_seed_twice_is_divided_by_settings():
     assert "same seed" in line
 
 
-@pytest.mark.repeats
 def test_a_time_stamp_that_two_methods_share_divides_neither():
     runs = [simulate(Keeping(Namespace(time=(at + 1) // 2, mode=at // 2)), at % 2) for at in range(4)]
     assert grouped(runs)[0] == {"args.mode=0": [0, 1], "args.mode=1": [0, 1]}
 
 
-@pytest.mark.repeats
 def test_runs_with_a_config_of_their_program_keep_their_seeds_and_join_old_runs():
     runs = [stored_runs.simulate("python_scaffold", seed=seed, config={"note": "x"}) for seed in (1, 2)]
     assert grouped(runs) == ({"scaffold": [1, 2]}, [])
@@ -220,7 +218,6 @@ def test_evidence_is_read_within_a_bound():
     assert 200 <= len(found) == len(set(found.values())) <= MOST
 
 
-@pytest.mark.repeats
 def test_new_seeds_join_the_runs_of_0_5_that_have_their_arguments():
     calls = [(0.25, [4]), (0.25, [5]), (0.5, [4])]
     runs = [
@@ -248,7 +245,6 @@ def test_the_constructor_of_a_user_is_left_as_it_is():
         fedsim.Mean(1)
 
 
-@pytest.mark.repeats
 def test_an_own_class_in_a_choice_need_not_take_the_defaults_of_the_choice(tmp_path, capsys):
     words = [*WORDS, f"compute._target_={__name__}.Instant", f"out={tmp_path}"]
     assert main([*words, "compute.sigma=0.123"]) == 2
@@ -294,8 +290,6 @@ assert not {"fedsim.legacy.stored_as", "fedsim.legacy.old_runs"} & sys.modules.k
 """
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_new_setting_touches_only_its_class(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     root, words = Path(fedsim.__file__).parents[1], f"{stored_runs.TABLE} cohort=3 strategy=scaffold"

@@ -102,7 +102,6 @@ def test_a_loaded_run_equals_the_returned_one(recorded):
         fedsim.load(out / "nowhere")
 
 
-@pytest.mark.slow
 def test_a_table_written_in_many_parts_reads_the_same(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     run = run_to(tmp_path / "run")
@@ -111,7 +110,6 @@ def test_a_table_written_in_many_parts_reads_the_same(tmp_path, monkeypatch):
         pd.testing.assert_frame_equal(pd.read_parquet(tmp_path / "run" / f"{table}.parquet"), getattr(run, table))
 
 
-@pytest.mark.repeats
 def test_rows_are_written_during_a_run_that_cannot_be_resumed(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     strategy, parts = FedAvg(), []
@@ -176,8 +174,6 @@ def test_the_clients_table_counts_tasks(recorded):
 # ---- rows ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["rounds", "cancelled", "fedasync", "fedbuff"])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_every_task_has_one_row_one_outcome_and_times_in_order(name, seed):
@@ -212,8 +208,6 @@ def test_every_task_has_one_row_one_outcome_and_times_in_order(name, seed):
     assert (received.group >= 1).all()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["rounds", "cancelled", "fedasync", "fedbuff"])
 def test_a_client_has_one_task_at_a_time(name):
     events = run_to(name=name).events
@@ -223,7 +217,6 @@ def test_a_client_has_one_task_at_a_time(name):
         assert (asked[~np.isnan(ended)] >= ended[~np.isnan(ended)]).all()
 
 
-@pytest.mark.repeats
 def test_metrics_never_go_back_and_have_a_row_for_every_evaluation(recorded):
     run, _ = recorded
     for name in METRIC_COLUMNS:
@@ -242,7 +235,6 @@ class Opening(FedAvg):
         return views if fed.version < 2 else {**views, "half": fed.model / 2}
 
 
-@pytest.mark.repeats
 def test_a_view_may_come_later(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.runs.storage.recorder.Recorder.FLUSH_SECONDS", 0.0)
     run = fedsim.simulate(Opening(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=4), out=tmp_path / "run")
@@ -271,8 +263,6 @@ def hash_of_table(table, columns, left_out=()):
     return total.hexdigest()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["rounds", "fedbuff"])
 def test_hashes_can_be_computed_from_the_files(tmp_path, name):
     run = run_to(tmp_path / "run", name)
@@ -305,7 +295,6 @@ def test_the_model_is_saved_as_a_state_dict(tmp_path):
     assert run.metrics.accuracy.iloc[-1] == pytest.approx(accuracy)
 
 
-@pytest.mark.repeats
 def test_writing_records_does_not_change_the_results(tmp_path):
     with_records, without, other = run_to(tmp_path / "run"), run_to(), run_to(seed=1)
     for name in ("events_sha256", "model_sha256"):
@@ -338,7 +327,6 @@ def test_a_file_is_never_replaced(tmp_path, overwrite):
     assert path.read_text() == "a file"
 
 
-@pytest.mark.repeats
 def test_a_run_is_replaced_with_overwrite_only(tmp_path):
     out = tmp_path / "run"
     first = run_to(out)
@@ -353,7 +341,6 @@ def test_a_run_is_replaced_with_overwrite_only(tmp_path):
     pd.testing.assert_frame_equal(pd.read_parquet(out / "events.parquet"), second.events)
 
 
-@pytest.mark.repeats
 def test_a_wrong_argument_does_not_delete_the_existing_run(tmp_path):
     out = tmp_path / "run"
     run_to(out)
@@ -363,7 +350,6 @@ def test_a_wrong_argument_does_not_delete_the_existing_run(tmp_path):
     assert contents(out) == before
 
 
-@pytest.mark.repeats
 def test_an_empty_directory_may_be_written_to_and_parents_are_made(tmp_path):
     (tmp_path / "empty").mkdir()
     for out in (tmp_path / "empty", tmp_path / "a" / "b" / "c"):
@@ -448,7 +434,6 @@ def test_deferred_evaluations_give_the_same_rows():
     pd.testing.assert_frame_equal(*tables, check_exact=True)
 
 
-@pytest.mark.repeats
 def test_a_failed_run_closes_its_log(tmp_path):
     with pytest.raises(fedsim.SimulationError):
         fedsim.simulate(FedAvg(Breaking(steps=1)), fedsim.Quadratic(), clients=6, cohort=6, out=tmp_path / "failed")
@@ -457,7 +442,6 @@ def test_a_failed_run_closes_its_log(tmp_path):
     assert (tmp_path / "failed" / "run.log").read_text() == before
 
 
-@pytest.mark.repeats
 def test_a_failed_run_writes_the_finished_tasks_beside_one_slow_client(tmp_path):
     class Given(compute.Compute):
         def draw_seconds_per_step(self, clients, draw):

@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from support import clock_runs, token_runs
 from support.releases import RELEASES as FOLDER
 from support.releases import pack, stored_folders, unpack, unpacked
-from support.stored_runs import COMMANDS, PRETRAINED, PROGRAMS, STUDIES, SWEEP, default_settings, simulate
+from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, default_settings, simulate
 
 import fedsim
 from fedsim.cli.main import main
@@ -48,31 +48,12 @@ def names_in(release: Path) -> list[str]:
 
 
 def releases_with(folder: str, *more: str) -> list[Any]:
-    """Return the releases that have stored the folder. All but the oldest and the newest are left to ``make slow``."""
+    """Return the releases that have stored the folder."""
     found = [each for each in RELEASES if folder in stored_folders(each.name)]
-    cases = []
-    for each in found:
-        marks = [pytest.mark.long] if each in found[1:-1] else []
-        cases.append(pytest.param(each, *more, id="-".join([each.name, *more]), marks=marks))
-    return cases
+    return [pytest.param(each, *more, id="-".join([each.name, *more])) for each in found]
 
 
-def stored(slow: bool) -> list[Any]:
-    """Return pairs of a release and the name of a run. Those of earlier releases are slow tests.
-
-    With ``slow`` all are, and those of earlier releases are left to ``make slow``.
-    """
-    found = []
-    for each in RELEASES:
-        for name in names_in(each):
-            is_slow = slow or each != RELEASES[-1] or name in PRETRAINED
-            marks = []
-            if is_slow:
-                marks.append(pytest.mark.slow)
-            if slow and each != RELEASES[-1]:
-                marks.append(pytest.mark.long)
-            found.append(pytest.param(each, name, id=f"{each.name}-{name}", marks=marks))
-    return found
+STORED = [pytest.param(each, name, id=f"{each.name}-{name}") for each in RELEASES for name in names_in(each)]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -122,9 +103,7 @@ def resume(name: str) -> fedsim.Run:
     return fedsim.load(stopped)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(("release", "name"), stored(slow=False), indirect=["release"])
+@pytest.mark.parametrize(("release", "name"), STORED, indirect=["release"])
 def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> None:
     resumed, complete = resume(name), fedsim.load(f"complete/{name}")
     assert resumed.manifest.keys() >= complete.manifest.keys()
@@ -134,7 +113,7 @@ def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> Non
     assert resumed.totals == pytest.approx(complete.totals)
 
 
-@pytest.mark.parametrize(("release", "name"), stored(slow=True), indirect=["release"])
+@pytest.mark.parametrize(("release", "name"), STORED, indirect=["release"])
 def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Path, name: str) -> None:
     resumed = resume(name)
     if release.name not in OLD_RULE.get(name, ()):
@@ -192,7 +171,6 @@ def test_only_a_module_that_was_copied_is_marked_for_its_lambdas(model, pool, is
     assert bool(corrections.corrections_since(run)) == is_marked
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", token_runs.LABELS)
 def test_a_stopped_run_on_tokens_keeps_its_head_and_its_loss(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -204,7 +182,6 @@ def test_a_stopped_run_on_tokens_keeps_its_head_and_its_loss(
     assert re.search("start (it|the run) again", caplog.text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", releases_with("clock"), indirect=True)
 @pytest.mark.parametrize("name", clock_runs.COMMANDS)
 def test_a_stopped_run_keeps_its_clock_and_a_new_one_is_corrected(release: Path, name: str) -> None:
@@ -218,7 +195,6 @@ def test_a_stopped_run_keeps_its_clock_and_a_new_one_is_corrected(release: Path,
     assert ("the server's step" if name == "deadline" else "FLOPs") in line
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("release", RELEASES[2:], indirect=True, ids=lambda path: path.name)
 @pytest.mark.parametrize("name", ["buffered", "python_fedbuff"])
 def test_a_new_run_has_the_hashes_of_the_release(release: Path, name: str) -> None:
@@ -226,7 +202,6 @@ def test_a_new_run_has_the_hashes_of_the_release(release: Path, name: str) -> No
     assert_ends_as_in_its_release(run, complete)
 
 
-@pytest.mark.repeats_except(1)
 def test_all_runs_open_whole(release: Path) -> None:
     for name in names_in(release):
         run, stopped = fedsim.load(f"complete/{name}"), fedsim.load(f"stopped/{name}")
@@ -246,7 +221,6 @@ def test_a_stored_architecture_predicts_with_its_weights() -> None:
     assert run.predict(table, architecture=0).iloc[:, -1].tolist() == pytest.approx(expected[:, 1].tolist(), abs=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", releases_with("complete"), indirect=True)
 def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", "complete"]) == 0
@@ -254,7 +228,6 @@ def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]
     assert len(as_groups("complete")) == len(names_in(release))
 
 
-@pytest.mark.slow
 def test_a_sweep_skips_complete_members_and_continues_stopped_ones(release: Path) -> None:
     (complete,) = Path("sweep").glob("*/manifest.json")
     manifest = complete.read_bytes()
@@ -273,7 +246,6 @@ def manifests(folder: str) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in Path(folder).glob("*/*/manifest.json")}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "name"), [case for name in STUDIES for case in releases_with(name, name)], indirect=["release"]
 )
@@ -291,8 +263,6 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
         assert_ends_as_in_its_release(fedsim.load(twin), fedsim.load(path.parent))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)
 def test_every_setting_that_a_class_has_gained_has_an_implied_value(folder: Path) -> None:
     """A failure means that stored runs of this class no longer match new ones; see ``OLD_BEHAVIOUR``."""

@@ -65,7 +65,6 @@ def test_warnings_with_other_numbers_get_one_further_line(capsys):
     assert "run.log" in further
 
 
-@pytest.mark.slow
 def test_the_processes_of_both_stages_of_a_study_print_each_warning_once(capsys, monkeypatch):
     monkeypatch.setattr(logging.root, "handlers", [])
     monkeypatch.setattr("fedsim.studies.result.StudyResult.write", lambda *_: None)

@@ -65,17 +65,13 @@ def killed(out: Path, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", resumable.STRATEGIES)
-@pytest.mark.long
 def test_killed_at_random_moments(strategy: str, undisturbed: dict[str, Path], tmp_path: Path) -> None:
     assert int(killed(tmp_path / "run", strategy, "random", "7")) >= 10
     assert_same(tmp_path / "run", undisturbed[strategy])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "renames"), [("fedavg", "1 2 3 5 7 30"), ("fedbuff", "4 6 11 61")])
-@pytest.mark.long
 def test_killed_in_the_middle_of_writes(
     strategy: str, renames: str, undisturbed: dict[str, Path], tmp_path: Path
 ) -> None:
@@ -86,7 +82,6 @@ def test_killed_in_the_middle_of_writes(
         assert_same(tmp_path / call, undisturbed[strategy])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", resumable.STRATEGIES)
 def test_stopped_after_any_instant(strategy: str, undisturbed: dict[str, Path], tmp_path: Path) -> None:
     """Before the first checkpoint, just after one, much later, and several times in one run."""
@@ -190,8 +185,6 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
     return out, len(instants)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("at", ["begin", "early", "middle", "last but one", "end"])
 def test_all_types_of_state_are_saved(at: str, whole: tuple[Path, int], tmp_path: Path) -> None:
     out, last = whole
@@ -209,7 +202,6 @@ def test_all_types_of_state_are_saved(at: str, whole: tuple[Path, int], tmp_path
     assert_same(tmp_path / "run", out)
 
 
-@pytest.mark.repeats
 def test_the_last_two_checkpoints_are_kept_until_the_run_is_complete(tmp_path: Path) -> None:
     seen = []
 
@@ -235,7 +227,6 @@ def test_the_older_checkpoint_replaces_a_damaged_one(
     assert_same(tmp_path / "run", whole[0])
 
 
-@pytest.mark.repeats
 def test_without_a_readable_checkpoint_nothing_is_changed(tmp_path: Path) -> None:
     with pytest.raises(StoppedError):
         everything(tmp_path / "run", observer=StopAfter(60))
@@ -280,7 +271,6 @@ def stopped_run(out: Path) -> None:
         everything(out, observer=StopAfter(30))
 
 
-@pytest.mark.slow
 def test_other_versions_or_code_need_a_flag(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
     path = tmp_path / "run/checkpoint/identity.json"
@@ -309,7 +299,6 @@ def test_another_configuration_is_rejected(tmp_path: Path) -> None:
     assert config_sha256({"seed": 1}) != config_sha256({"seed": 2})
 
 
-@pytest.mark.repeats
 def test_a_directory_in_use_is_rejected(tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
     from fedsim.runs.storage.directory import RunDirectory
@@ -326,7 +315,6 @@ def test_a_directory_in_use_is_rejected(tmp_path: Path) -> None:
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "strategy=fedbuff", "checkpoint.seconds=null"]
 
 
-@pytest.mark.repeats
 def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["run", *QUICK, "rounds=60", "out=whole"]) == 0
@@ -363,8 +351,6 @@ def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "complete already" in capsys.readouterr().out
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_repeated_sigterm_and_sighup_save_the_run(
     number: signal.Signals, whole: tuple[Path, int], tmp_path: Path, signals: None
@@ -384,7 +370,6 @@ def test_repeated_sigterm_and_sighup_save_the_run(
     assert_same(tmp_path / "run", whole[0])
 
 
-@pytest.mark.repeats
 def test_a_second_ctrl_c_stops_immediately(tmp_path: Path) -> None:
     def stop(sim: Any) -> None:
         if sim.updates == 20:
@@ -397,7 +382,6 @@ def test_a_second_ctrl_c_stops_immediately(tmp_path: Path) -> None:
     assert not isinstance(caught.value, Interrupted)
 
 
-@pytest.mark.repeats
 def test_an_ignored_sighup_stays_ignored(whole: tuple[Path, int], tmp_path: Path, signals: None) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
     everything(tmp_path / "run", observer=lambda sim: os.kill(os.getpid(), signal.SIGHUP))
@@ -407,7 +391,6 @@ def test_an_ignored_sighup_stays_ignored(whole: tuple[Path, int], tmp_path: Path
 # ---- damaged directories -----------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_a_run_completed_meanwhile_is_not_resumed(
     whole: tuple[Path, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -434,8 +417,6 @@ DAMAGES = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", DAMAGES)
 def test_damage_is_reported_in_one_line(case: str, tmp_path: Path) -> None:
     stopped_run(tmp_path / "run")
@@ -460,7 +441,6 @@ def test_a_run_with_a_damaged_manifest_is_unfinished(tmp_path: Path, monkeypatch
         assert "config.yaml: is damaged" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_full_disk_is_reported_with_the_command_to_continue(
     whole: tuple[Path, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -481,7 +461,6 @@ def test_a_full_disk_is_reported_with_the_command_to_continue(
     assert_same(tmp_path / "run", whole[0])
 
 
-@pytest.mark.slow
 def test_a_helper_beside_the_strategy_is_part_of_the_code(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
@@ -510,7 +489,6 @@ def test_a_helper_beside_the_strategy_is_part_of_the_code(tmp_path: Path, monkey
         sys.modules.pop(name, None)
 
 
-@pytest.mark.repeats
 def test_nested_arguments_are_part_of_the_identity(tmp_path: Path) -> None:
     from fedsim.data import Dirichlet
     from fedsim.strategies.fedasync import FedAsync

@@ -59,7 +59,6 @@ def change(folder: Path, **settings: Any) -> None:
     (folder / "run/checkpoint/identity.json").write_text(json.dumps(identity))
 
 
-@pytest.mark.repeats
 def test_a_strategy_of_another_user_needs_trust(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,13 +84,11 @@ def test_a_signature_is_valid_in_its_folder_only(
     assert not os.path.exists("ran")
 
 
-@pytest.mark.repeats
 def test_trust_resumes_the_run_of_another_user(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(folder / "of another user"))
     assert main(["resume", "run", "--trust"]) == 0
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("group", ["strategy", "problem", "model", "compute", "pool", "tracker"])
 def test_functions_named_in_a_configuration_are_not_called(
     group: str, folder: Path, capsys: pytest.CaptureFixture[str]
@@ -107,7 +104,6 @@ def test_functions_named_in_a_configuration_are_not_called(
     assert not os.path.exists("hostile")
 
 
-@pytest.mark.repeats
 def test_an_untrusted_run_uses_pool_and_tracker_of_the_command_line(folder: Path) -> None:
     """An attacker's Ray cluster would be sent, and send, pickles; a tracker writes to any path."""
     from fedsim.configuration.compose import compose_run

@@ -66,7 +66,6 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     return Disk(tmp_path, monkeypatch)
 
 
-@pytest.mark.repeats
 def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path: Path, disk: Disk) -> None:
     simulate(tmp_path / "old")
     before = contents(tmp_path)
@@ -81,8 +80,6 @@ def test_a_full_disk_at_the_start_leaves_no_files_and_keeps_the_old_run(tmp_path
     assert hashes(run) == hashes(simulate(tmp_path / "new", seed=1))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("flush_seconds", [0.0, 1e9])
 @pytest.mark.parametrize("at", [2, 5])
 def test_a_run_is_saved_completely_when_the_disk_becomes_full(
@@ -111,8 +108,6 @@ def test_a_run_is_saved_completely_when_the_disk_becomes_full(
     assert len(instants[0]) - len(instants[1]) - len(instants[2]) == 1
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("keep_final", [False, True])
 @pytest.mark.parametrize("is_reserve_taken", [False, True])
 def test_the_results_are_written_into_the_reserve(
@@ -168,8 +163,6 @@ def stopped(out: Path, at: int = 9) -> None:
         simulate(out, rounds=20, observer=stop)
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["events.parquet", "checkpoint", "run.log", "config.yaml", ".fedsim-run"])
 def test_a_run_is_not_resumed_through_a_link(tmp_path: Path, name: str) -> None:
     """Writing through links could change or delete files outside the run directory."""
@@ -185,7 +178,6 @@ def test_a_run_is_not_resumed_through_a_link(tmp_path: Path, name: str) -> None:
     assert contents(tmp_path) == before
 
 
-@pytest.mark.repeats
 def test_a_resumed_run_changes_no_hard_links_and_deletes_only_its_own_files(tmp_path: Path) -> None:
     stopped(tmp_path / "run")
     (tmp_path / "profile").hardlink_to(tmp_path / "run/run.log")
@@ -202,7 +194,6 @@ def test_a_resumed_run_changes_no_hard_links_and_deletes_only_its_own_files(tmp_
 # ---- locks, and where the directory is -----------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_a_file_system_without_locks_causes_one_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -219,7 +210,6 @@ def test_a_file_system_without_locks_causes_one_warning(
     ]
 
 
-@pytest.mark.repeats
 def test_a_run_that_changes_the_working_directory_keeps_its_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,8 +224,6 @@ def test_a_run_that_changes_the_working_directory_keeps_its_records(
 # ---- what report and plot write ------------------------------------------------------------------
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "name"),
     [
@@ -291,7 +279,6 @@ def test_a_run_is_in_use_while_it_renames_a_draft(tmp_path, monkeypatch, opens):
     writer.close()
 
 
-@pytest.mark.slow
 def test_damaged_rows_are_noticed(tmp_path: Path) -> None:
     """Each flipped bit is noticed, or changes no row."""
     simulate(tmp_path / "run")

@@ -31,7 +31,6 @@ def folder(tmp_path_factory):
     return root
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "release",
     ["1f05eae", "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"],
@@ -45,7 +44,6 @@ def test_stored_sweeps_have_the_values_of_their_index(release):
     assert table[table["status"] == "complete"][names].to_numpy().tolist() == index[names].to_numpy().tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("study", ["0.2.0/study", "0.4.0/study", "0.4.0/folds"])
 def test_a_study_has_the_runs_and_numbers_of_its_report(study):
     release, name = study.split("/")
@@ -61,7 +59,6 @@ def test_a_study_has_the_runs_and_numbers_of_its_report(study):
     )
 
 
-@pytest.mark.slow
 def test_a_report_counts_a_run_once_and_answers_claims_only_with_all_runs(tmp_path):
     path = shutil.copytree(unpacked("0.4.0") / "study/complete", tmp_path / "study")
     listed = json.loads((path / "cases.json").read_text())
@@ -73,8 +70,6 @@ def test_a_report_counts_a_run_once_and_answers_claims_only_with_all_runs(tmp_pa
     assert not make_report(runs.filter(seed=0)).claims
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_sweep_in_a_notebook_names_only_the_runs_that_diverged(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr("fedsim.studies.sweeping.in_notebook", lambda: True)
     runs = fedsim.sweep({"local.lr": [0.1, 50]}, problem="quadratic", rounds=5, out=tmp_path / "rates", jobs=1)
@@ -85,7 +80,6 @@ def test_a_sweep_in_a_notebook_names_only_the_runs_that_diverged(tmp_path, monke
     assert "1 of 2 runs diverged: lr50" in printed.err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("x", ["time", "round", "bytes"])
 def test_seaborn_draws_our_mean_and_band(folder, x):
     import seaborn
@@ -125,7 +119,6 @@ def test_rows_keep_their_run_if_another_is_left_out(folder, tmp_path):
         pd.testing.assert_frame_equal(rows[key][run.events.columns].reset_index(drop=True), run.events)
 
 
-@pytest.mark.repeats
 def test_it_is_a_list_whose_tables_follow_changes_and_are_lazy(folder, tmp_path):
     runs = fedsim.load(shutil.copytree(folder, tmp_path / "copy"))
     shutil.rmtree(runs[0].path / "events.parquet")
@@ -137,7 +130,6 @@ def test_it_is_a_list_whose_tables_follow_changes_and_are_lazy(folder, tmp_path)
     assert list(runs.table["seed"]) == list(pickle.loads(pickle.dumps(runs)).table["seed"]) == [0, 0, 1, 1, 2, 2]
 
 
-@pytest.mark.slow
 def test_cells_show_text_as_text(folder):
     runs = fedsim.load(folder)
     assert "&lt;script&gt;" in runs[0]._repr_html_()
@@ -148,7 +140,6 @@ def test_cells_show_text_as_text(folder):
     )
 
 
-@pytest.mark.slow
 def test_a_group_gives_its_name_and_still_its_settings(folder):
     run = fedsim.load(folder)[0]
     name = run.setting("strategy")

@@ -90,7 +90,6 @@ def seeds(runs):
     return sorted(sorted(run.seed for run in each) for each in as_groups(runs, lambda _: None).values())
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("form", FORMS)
 def test_a_partition_for_each_seed_gives_one_group_for_each_method(form):
     runs = [simulate(FORMS[form](seed), seed, lr) for lr, seed in ((0.1, 1), (0.1, 2), (0.2, 2))]
@@ -104,7 +103,6 @@ def test_a_partition_for_each_seed_gives_one_group_for_each_method(form):
     assert not any("one for each seed" in label for label in as_groups(mixed))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("form", ["indices", "files"])
 def test_partitions_stay_apart_if_a_seed_or_a_partition_repeats(form):
     first, same_seed, other, same = (simulate(FORMS[form](d), s) for d, s in ((0, 0), (1, 0), (2, 1), (0, 2)))
@@ -128,7 +126,6 @@ def test_other_examples_are_no_seeds_and_the_report_names_the_remedy():
     assert "group=NAME" in text
 
 
-@pytest.mark.slow
 def test_commands_with_a_file_for_each_seed_are_reported_as_seeds():
     np.savez("data.npz", x_train=X[:60], y_train=Y[:60], x_test=X[60:], y_test=Y[60:])
     file(0), file(1)
@@ -146,7 +143,6 @@ class Keeping(FedAvg):
         self.kept = kept
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("old", ["python_scaffold", "scaffold"])
 def test_an_old_run_changes_no_group_of_new_runs(old):
     methods = [Keeping(torch.nn.Linear(2, 2)) for _ in range(2)]
@@ -156,7 +152,6 @@ def test_an_old_run_changes_no_group_of_new_runs(old):
     assert seeds([*runs, unpacked("0.5.0") / "complete" / old]) == [[0], [1, 2], [3, 4], [5]]
 
 
-@pytest.mark.repeats
 def test_an_old_run_is_no_seed_of_runs_with_a_fixed_partition(monkeypatch):
     monkeypatch.chdir(unpacked("0.5.0"))
     runs = []

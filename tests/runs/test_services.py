@@ -82,7 +82,6 @@ def test_mlflow_has_one_entry_for_a_run_that_is_continued(tmp_path: Path) -> Non
     assert entry.data.metrics["summary.updates"] == 8
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:::mlflow", "ignore:::sqlalchemy")
 def test_mlflow_has_every_round_once_after_a_kill(tmp_path: Path) -> None:
     import mlflow

@@ -71,12 +71,9 @@ def seeds_of(*runs):
     return {label: sorted(run.seed for run in each) for label, each in group(runs, lambda _: None).items()}
 
 
-SAMPLE = ("fedadam", "fedasync", "dfedavg", "feddyn", "m_sgc")
-STRATEGIES = [each if each in SAMPLE else pytest.param(each, marks=pytest.mark.slow) for each in (*NAMES, *SMALLEST)]
+STRATEGIES = [*NAMES, *SMALLEST]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_every_strategy_has_the_keys_and_the_group_of_the_command_line(name, tmp_path):
     words = *SMALLEST.get(name, QUADRATIC), "rounds=1"
@@ -90,7 +87,6 @@ def test_every_strategy_has_the_keys_and_the_group_of_the_command_line(name, tmp
         assert key in ("tau", "lr") or python.setting(f"strategy.{key}") == value  # attributes: a default, a list
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "change"),
     [
@@ -112,7 +108,6 @@ def test_equal_runs_are_one_group_and_labels_name_the_difference(words, change, 
         assert [each for each in found[2,].split(", ") if "=" in each] == [change.removeprefix("strategy.")]
 
 
-@pytest.mark.repeats
 def test_a_table_is_the_same_data_from_both_origins(tmp_path):
     pd.DataFrame({"x": range(40), "label": [0, 1] * 20}).to_csv(tmp_path / "table.csv", index=False)
     words = ["data=table", f"data.path={tmp_path}/table.csv", "data.label=label", "partition=iid", *DIGITS[1:]]
@@ -120,7 +115,6 @@ def test_a_table_is_the_same_data_from_both_origins(tmp_path):
     assert seeds_of(command, from_python(built(words, tmp_path / "run"))) == {"fedavg": [0, 1]}
 
 
-@pytest.mark.repeats
 def test_own_classes_are_compared_by_their_attributes(tmp_path):
     command = from_command(built(QUADRATIC, tmp_path, Own, gain=0.3, pull=1.0))
     settings = [{}, {"gain": 0.4}, {"pull": 2.0}]
@@ -140,7 +134,6 @@ def test_what_cannot_be_told_equal_is_not_grouped(tmp_path):
     assert len(seeds_of(from_command(built(QUADRATIC, tmp_path)), from_python(changed))) == 2
 
 
-@pytest.mark.repeats
 def test_stored_keys_still_work(tmp_path):
     run = from_python(built([*QUADRATIC, "strategy=fedavgm", "local.lr=0.03"], tmp_path))
     assert run.setting("local.train.lr") == run.setting("local")["train"]["lr"] == run.setting("local")["lr"] == 0.03
@@ -148,14 +141,12 @@ def test_stored_keys_still_work(tmp_path):
     assert run.setting("strategy.server") == run.setting("server") == run.config["strategy"]["server"]
 
 
-@pytest.mark.repeats
 def test_settings_that_objects_store_in_another_form(tmp_path):
     empty = from_python(built(["problem=none", "problem.samples=7", "clients=4", "cohort=2"], tmp_path))
     assert empty.setting("problem.samples") == 7
     assert from_python(built([*DIGITS, "data.augment=[flip]"], tmp_path)).setting("data.augment") == ["flip"]
 
 
-@pytest.mark.repeats
 def test_labels_of_runs_from_python_have_the_choices_of_the_command_line(tmp_path):
     changes = ["server=momentum", "local=sam", "schedule=exponential", "network=none", "attack=sign_flip"]
     words = [QUADRATIC, [*QUADRATIC, *changes]]
@@ -166,7 +157,6 @@ def test_labels_of_runs_from_python_have_the_choices_of_the_command_line(tmp_pat
     assert frozenset(changes) in pieces[1]
 
 
-@pytest.mark.repeats
 def test_labels_of_the_last_release_still_name_their_groups(tmp_path):
     changes = [["local.lr=0.01"], ["local.lr=0.02"], ["local.lr=0.02", "server=momentum"]]
     runs = [from_python(built([*QUADRATIC, *each], tmp_path)) for each in changes]

@@ -226,10 +226,7 @@ class Rule(fedsim.LocalSGD):
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "pool", ["inline", pytest.param("ray", marks=[pytest.mark.long, pytest.mark.xdist_group("ray")])]
-)
+@pytest.mark.parametrize("pool", ["inline", pytest.param("ray", marks=pytest.mark.xdist_group("ray"))])
 def test_all_runs_of_a_sweep_use_the_file_that_the_first_one_edits(pool, tmp_path):
     Path("kept_rule.py").write_text(EDITING.format(file=str(tmp_path / "kept_parts/late.py")))
     settings = {"local._target_": "kept_rule.Rule", "pool": pool, "seed": [0, 1]}

@@ -25,8 +25,6 @@ def before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return Path("before/model.safetensors")
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff", "scaffold", "dfedavg"])
 def test_a_run_starts_where_the_other_ended(before: Path, strategy: str) -> None:
     assert main(["run", *QUICK, f"strategy={strategy}", f"initial={before}", "out=after"]) == 0
@@ -35,7 +33,6 @@ def test_a_run_starts_where_the_other_ended(before: Path, strategy: str) -> None
     assert first.manifest["initial_sha256"] == last.manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_a_deployment_sends_the_model_to_its_nodes(tmp_path: Path) -> None:
     model = {"x": torch.arange(20, dtype=torch.float64)}
     save_file(model, tmp_path / "model.safetensors")
@@ -59,7 +56,6 @@ WRONG: dict[str, tuple[Callable[[dict[str, torch.Tensor]], dict[str, torch.Tenso
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("command", ["run", "deploy"])
 def test_a_model_that_does_not_fit_is_refused_in_one_line(
     before: Path, command: str, capsys: pytest.CaptureFixture[str]

@@ -69,7 +69,6 @@ def test_a_last_row_with_more_values_is_sent_again() -> None:
     pd.testing.assert_frame_equal(last_rows(tracker.rows), result.metrics, check_dtype=False, check_like=True)
 
 
-@pytest.mark.repeats
 def test_a_tracker_does_not_change_the_identity_of_a_run(folder: Path) -> None:
     for name in ("none", "tensorboard"):
         assert main(["run", *QUICK, f"tracker={name}", f"out={name}"]) == 0
@@ -112,7 +111,6 @@ def test_a_resumed_run_sends_the_metrics_after_its_checkpoint(folder: Path) -> N
     pd.testing.assert_frame_equal(last_rows([*kept, *second.rows]), result.metrics, check_dtype=False, check_like=True)
 
 
-@pytest.mark.repeats
 def test_after_a_kill_a_tracker_gets_what_it_may_have_buffered(folder: Path) -> None:
     second = StoringTracker()
     result = killed_and_resumed(StoringTracker(), second, folder / "run")
@@ -147,7 +145,6 @@ def test_tensorboard_shows_every_metric_over_rounds_and_virtual_time(folder: Pat
     assert [value for *_, value in found["run/updates"]] == metrics["updates"].tolist()
 
 
-@pytest.mark.slow
 def test_tensorboard_missing_is_one_line_before_anything_is_written(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -175,7 +172,6 @@ def test_files_of_one_curve_are_named_after_different_seconds(folder: Path) -> N
     assert len({each.name.split(".")[3] for each in (folder / "tensorboard").glob("events.*")}) == 3
 
 
-@pytest.mark.repeats
 def test_tensorboard_has_every_round_once_after_a_kill(folder: Path) -> None:
     killed_and_resumed(tensorboard.TensorBoard(), tensorboard.TensorBoard(), folder / "run")
     assert [step for step, *_ in scalars(folder / "run/tensorboard")["loss"]] == [0, 1, 2, 3, 4]

@@ -58,8 +58,6 @@ def change_identity(path: Path, **entries: object) -> None:
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(("group", "name"), [*dict(sorted(LATER_CHOICES)).items(), ("strategy", "other")])
 def test_a_study_needs_trust_for_a_file_of_the_folder(
     group: str, name: str, capsys: pytest.CaptureFixture[str]
@@ -77,7 +75,6 @@ def test_so_does_a_choice_that_another_one_brings() -> None:
     assert main(["run", "experiment=finetune"]) == main(["run", "-m", "experiment=finetune", "seed=0,1"]) == 2
 
 
-@pytest.mark.repeats
 def test_a_class_on_the_command_line_needs_trust_before_it_is_imported() -> None:
     with pytest.raises(fedsim.ConfigError, match=r"its model is not part of fedsim \(theirs\.Thing\)"):
         fedsim.compare(study(), "model._target_=theirs.Thing", "model.width=2")
@@ -111,7 +108,6 @@ def test_predictions_need_trust(group: str, capsys: pytest.CaptureFixture[str]) 
         fedsim.load("run").predict("table.csv")
 
 
-@pytest.mark.slow
 def test_reports_and_figures_need_none() -> None:
     copied("complete/fedadam", "runs/ours")
     path = copied("complete/fedadam", "runs/theirs", **{each: {"_target_": "theirs.Thing"} for each in GROUPS})
@@ -122,15 +118,12 @@ def test_reports_and_figures_need_none() -> None:
     assert len(fedsim.report.make_report("runs").comparison.groups) == 2
 
 
-@pytest.mark.slow
 def test_deploy_imports_nothing_from_the_folder_or_the_initial_run() -> None:
     copied("complete/fedadam", strategy={"_target_": "theirs.Thing"})
     assert main(["deploy", "clients=2", "cohort=2", "rounds=1"]) == 0
     assert main(["deploy", "strategy=fedbuff"]) == main(["deploy", "initial=run/model.safetensors"]) == 2
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_script_continues_a_sweep_and_runs_a_study(tmp_path_factory: pytest.TempPathFactory) -> None:
     """The processes that it starts would search the current folder for modules first."""
     copied("stopped/fedadam", "sweep/theirs", strategy={"_target_": "theirs.Thing"})

@@ -59,8 +59,6 @@ def unused(caplog):
     return [line for line in caplog.messages if "has no effect" in line]
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(6)
 @pytest.mark.parametrize("words", SAME)
 def test_python_warns_where_the_command_line_refuses(words, caplog):
     with pytest.raises(fedsim.ConfigError, match="has no effect") as refusal:
@@ -78,7 +76,6 @@ def test_a_warmup_has_no_effect_without_training(caplog):
     assert unused(caplog) == ["schedule.warmup=3: has no effect because this problem trains nothing; leave it out"]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff, FedADMM, DPSGD, FedAU])
 @pytest.mark.parametrize("problem", [fedsim.Quadratic, fedsim.ScheduleOnly])
 def test_defaults_get_no_warning(strategy, problem, caplog):
@@ -86,8 +83,6 @@ def test_defaults_get_no_warning(strategy, problem, caplog):
     assert unused(caplog) == []
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedau", "dpsgd", "rerce_clu"])
 def test_an_unused_cohort_gets_a_warning_and_changes_nothing(name, tmp_path, caplog):
     warn_once.cache_clear()

@@ -122,7 +122,6 @@ def test_a_run_from_python_resumes_after_its_classes_have_gained_settings(instal
     assert resumed.manifest["model_sha256"] == expected.manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_old_runs_group_with_the_new_ones_that_have_the_old_behaviour(install: Install) -> None:
     old = install(OLD)
     runs = [simulate(old.Mine()), simulate(old.Mine(rate=0.8))]
@@ -133,7 +132,6 @@ def test_old_runs_group_with_the_new_ones_that_have_the_old_behaviour(install: I
     assert sorted(seeds_by_label(*runs).values()) == [[0, 1], [0, 3], [2]]
 
 
-@pytest.mark.repeats
 def test_a_new_setting_of_a_wrapped_rule_separates_runs(install: Install) -> None:
     source = "import dataclasses, fedsim\n@dataclasses.dataclass\nclass Rule(fedsim.LocalSGD):\n    kind: int = 1\n"
     old = simulate(Scaffold(install(source).Rule()))
@@ -142,7 +140,6 @@ def test_a_new_setting_of_a_wrapped_rule_separates_runs(install: Install) -> Non
     assert len(seeds_by_label(old, simulate(Scaffold(rule(gain=0.9)), seed=1))) == 2
 
 
-@pytest.mark.repeats
 def test_an_attribute_that_is_not_computed_separates_runs(install: Install) -> None:
     plain, assigned = install(OLD).Mine(), sys.modules["upgraded"].Mine()
     assigned.extra = 3
@@ -153,8 +150,6 @@ def test_an_attribute_that_is_not_computed_separates_runs(install: Install) -> N
     assert len(seeds_by_label(first, simulate(renamed.Mine(), seed=1))) == 1
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("default", [0.5, 0.9])
 def test_commands_give_a_stored_run_the_old_behaviour(
     default: float, install: Install, monkeypatch: pytest.MonkeyPatch
@@ -175,7 +170,6 @@ def test_commands_give_a_stored_run_the_old_behaviour(
         next_action(Assembly(config, choices), Path("sweep/old"), allow_changes=False)
 
 
-@pytest.mark.repeats
 def test_a_run_resumes_after_the_user_has_moved_its_classes(install: Install) -> None:
     old = install(OLD)
     expected = simulate(old.Mine())
@@ -191,7 +185,6 @@ def move(cls: type, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cls, "__module__", module)
 
 
-@pytest.mark.repeats
 def test_moving_a_class_of_fedsim_changes_no_stored_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     expected = simulate(FedAvg())
@@ -228,7 +221,6 @@ def test_released_classes_keep_their_stored_names() -> None:
     assert [names for cls, names in names_of.items() if stored_name(cls) not in names] == []
 
 
-@pytest.mark.repeats
 def test_a_newer_format_is_one_line_everywhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -97,13 +97,11 @@ def check_two_cells(start, tmp_path, capsys, monkeypatch):
         assert log.read_text().index("an early doubt") < log.read_text().index("run begins")
 
 
-@pytest.mark.repeats
-@pytest.mark.parametrize("start", [run, resume, deploy, as_strategy, pytest.param(member, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("start", [run, resume, deploy, as_strategy, member])
 def test_each_cell_and_each_log_get_each_warning_once(start, tmp_path, capsys, monkeypatch):
     check_two_cells(start, tmp_path, capsys, monkeypatch)
 
 
-@pytest.mark.long
 def test_so_they_do_from_the_node_of_a_cluster(cluster, tmp_path, capsys, monkeypatch):
     check_two_cells(node, tmp_path, capsys, monkeypatch)
 
@@ -117,8 +115,7 @@ def test_a_second_outage_is_printed_too(capsys, monkeypatch):
     assert len(capsys.readouterr().err.splitlines()) == 4
 
 
-@pytest.mark.repeats
-@pytest.mark.parametrize("command", ["run", "deploy --local 3", pytest.param("run -m", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("command", ["run", "deploy --local 3", "run -m"])
 def test_the_log_has_the_warnings_from_the_composition_of_the_settings(command, tmp_path, monkeypatch):
     def run_locally(launch, run_config, out):
         grid = grid_of(tmp_path)

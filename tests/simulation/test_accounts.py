@@ -8,7 +8,6 @@ from collections import Counter
 from dataclasses import fields
 
 import numpy as np
-import pytest
 import yaml
 from support import ROOT, TESTS
 
@@ -28,8 +27,6 @@ def simulated(monkeypatch, kind, system=None):
     return fedsim.simulate(FedBuff(buffer_size=2), fedsim.ScheduleOnly(), system, stop=stop, clients=8, cohort=2)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_new_total_with_a_limit_reaches_metrics_summary_resume_and_report(tmp_path):
     program = [sys.executable, "-P", TESTS / "support/added_total.py"]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -75,7 +75,6 @@ def said(run, caplog):
     return found
 
 
-@pytest.mark.repeats_except(12)
 @pytest.mark.parametrize(("way", "setting", "expected"), CELLS)
 def test_each_way_with_each_setting(way, setting, expected, caplog):
     if expected == "stops":
@@ -89,14 +88,12 @@ def test_each_way_with_each_setting(way, setting, expected, caplog):
         assert has_other_model or run.links["bytes"].sum() < plain(way).links["bytes"].sum()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("setting", ["client noise", "compression", "attack"])
 def test_a_further_upload_passes_the_channel(setting):
     simulate(strategy := Ways("probe"), **SETTINGS[setting])
     assert any(not torch.equal(each, torch.arange(1.0, 16)) for each in strategy.probes)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("way", "is_missed"), [("down", True), ("peer", True), ("server", False)])
 def test_a_codec_for_downloads_misses_what_clients_receive(way, is_missed, caplog):
     assert bool(said(run_of(way, compression=TopK(0.2, direction="down")), caplog)) == is_missed
@@ -203,12 +200,10 @@ class Apart(fedsim.Peers):
         self.train(fed)
 
 
-@pytest.mark.repeats
 def test_peers_that_never_gossip_compress_nothing(caplog):
     assert "sends nothing" in said(simulate(Apart(), compression=TopK(0.2)), caplog)[0]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("setting", ["client noise", "compression", "attack"])
 @pytest.mark.parametrize("kind", [HierFAVG, RERCE, RERCECLU, SVRS, AccSVRS])
 def test_edges_and_declared_results_are_no_bypass(kind, setting, caplog):
@@ -218,7 +213,6 @@ def test_edges_and_declared_results_are_no_bypass(kind, setting, caplog):
     assert said(run, caplog) == (list(kind.not_private) if setting == "client noise" else [])
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("declaration", [{}, {"no_transfer_reason": "it only counts the replies"}])
 def test_a_subclass_that_reads_replies_declares_again(declaration, caplog):
     kind = type("Reading", (RERCECLU,), {"on_reply": lambda *args: RERCE.on_reply(*args), **declaration})
@@ -253,7 +247,6 @@ class Late(Ways):
         return super().aggregate(fed, replies)
 
 
-@pytest.mark.repeats
 def test_a_result_without_noise_is_remembered_over_uploads_and_a_resume(tmp_path):
     def run(**more):
         return simulate(Late("local"), **SETTINGS["server noise"], **more)
@@ -273,7 +266,6 @@ def as_of_0_8(folder):
     return as_of_release(folder, "0.8.0")
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("strategy", "setting", "gaps"),
     [
@@ -293,7 +285,6 @@ def test_reports_mark_a_false_epsilon_of_an_earlier_release(strategy, setting, g
     assert any("epsilon was false" in line for line in make_report(run.path).warnings) == bool(gaps)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("way", "stops"), [("local peer", True), ("number", False)])
 def test_a_stopped_run_of_an_earlier_release(way, stops, tmp_path, monkeypatch, caplog):
     def run(rounds, **more):

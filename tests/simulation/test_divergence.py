@@ -50,7 +50,6 @@ def run(lr: float, kind: Any = FedAvg, problem: Any = Quadratic, steps: int = 2,
     return fedsim.simulate(strategy, problem(), stop=Stop(rounds=8), clients=4, cohort=4, **settings)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("lr", "settings"),
     [
@@ -68,7 +67,6 @@ def test_an_explosion_is_announced_once_and_found_in_the_files(
     assert how_diverged(fedsim.load(tmp_path))
 
 
-@pytest.mark.repeats
 def test_updates_of_a_wrong_shape_are_not_blamed_on_the_rate_alone(caplog: pytest.LogCaptureFixture) -> None:
     class TooShort(LocalSGD):
         def finish(self, ctx: Any, x: Any) -> dict[str, Any]:
@@ -100,7 +98,6 @@ def test_a_run_that_learns_is_not_announced(caplog: pytest.LogCaptureFixture) ->
     assert "diverges" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("round", [1, 6])
 def test_a_resumed_run_is_announced_once(round: int, tmp_path: Path) -> None:
     resumed = interrupted(partial(run, 3.0), tmp_path, lambda sim: sim.round == round)
@@ -108,7 +105,6 @@ def test_a_resumed_run_is_announced_once(round: int, tmp_path: Path) -> None:
     assert (resumed.path / "run.log").read_text().count("the run diverges") == 1
 
 
-@pytest.mark.repeats
 def test_every_format_marks_diverged_seeds_and_shows_the_largest_epsilon(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

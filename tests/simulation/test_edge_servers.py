@@ -134,7 +134,6 @@ def test_a_backhaul_without_limit_and_latency_changes_nothing():
     assert hashes(lively(Edges(3, latency=0))) == hashes(lively(None))
 
 
-@pytest.mark.repeats
 def test_a_flat_run_keeps_the_capacities_and_its_bits_after_a_resume(tmp_path):
     seen, edges = [], Edges(3, bandwidth=3e-4)
     whole = lively(edges, 5e-4, observer=lambda sim: seen.append((sim.now, *sim.bytes_moved())))

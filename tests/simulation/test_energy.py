@@ -61,7 +61,6 @@ def test_a_running_task_counts_in_part():
     assert run.metrics.joules.iloc[-1] == pytest.approx(0.21 * WIFI[0] + 3.2 * WIFI[1] + 0.5 * 2)
 
 
-@pytest.mark.repeats
 def test_lte_stays_awake_between_near_transfers_and_wakes_for_far_ones():
     def waking(seconds):
         devices, stop = {"compute": ConstantCompute(seconds / 10)}, fedsim.Stop(rounds=1)
@@ -87,7 +86,6 @@ def test_a_lone_message_wakes_the_radio_once():
     assert awake.summary["joules"] - asleep.summary["joules"] == pytest.approx(12.585, abs=1e-3)
 
 
-@pytest.mark.slow
 def test_equal_time_is_not_equal_energy_and_cancelled_tasks_are_wasted():
     def harmonic(n):
         return sum(1 / k for k in range(1, n + 1))
@@ -114,7 +112,6 @@ def rough_devices(on_offline="pause"):
     }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("on_offline", ["pause", "lose"])
 def test_joules_are_those_of_the_events(on_offline):
     strategy, stop = FedBuff(fedsim.LocalSGD(steps=5), buffer_size=4), fedsim.Stop(time_limit=30)
@@ -126,7 +123,6 @@ def test_joules_are_those_of_the_events(on_offline):
     assert run.metrics.joules.iloc[-1] == run.summary["joules"]
 
 
-@pytest.mark.repeats
 def test_readings_grow_and_change_no_later_one():
     readings = []
     runs = [
@@ -158,7 +154,6 @@ def test_reports_of_losses_count():
     assert run.clients.joules[client] == pytest.approx(radio + moved + 3 * (up.sent - down.arrived))
 
 
-@pytest.mark.repeats
 def test_a_budget_ends_the_run_and_a_larger_one_continues_with_the_same_bits(tmp_path):
     def run(joules, **more):
         strategy, costs = FedBuff(fedsim.LocalSGD(steps=5), buffer_size=4), Energy(3, radio="lte")
@@ -189,7 +184,6 @@ def test_the_time_online_is_kept_by_a_resume(tmp_path):
     assert run(4, **kept, resume=True).clients.idle_joules.tolist() == pytest.approx(0.5 * seconds)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("radio", ["wifi", "lte"])
 @pytest.mark.parametrize("kind", ["buffer", "gossip", "losses"])
 def test_a_budget_ends_the_run_in_the_first_instant_that_reaches_it(kind, radio):
@@ -243,7 +237,6 @@ def test_joules_without_watts_are_refused(words, remedy, tmp_path, capsys):
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
 def test_a_deployment_counts_no_energy():
     from fedsim.flower.checks.deployable import check_deployable
 
@@ -270,7 +263,6 @@ def test_a_report_has_joules_to_the_target_and_the_share_wasted():
     assert "energy to target [J]" in report.text("markdown")
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("pause", "wakes"), [(0.5, 1), (20, 2)])
 def test_the_radio_of_a_paused_download_waits_or_wakes_again(pause, wakes):
     def joules(wake):
@@ -292,7 +284,6 @@ def with_radio(radio, train_watts=1e-9):
     return Own(train_watts)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("radio", "watts"),
     [(Radio(0, 0, 0, 0), 1), (Radio(1, 0, 0, 0), 1e-9), (Radio(0, 1, 1, 0), 1e-9), (Radio(0, 0, 0, 0, 1, 9), 1e-9)],

@@ -25,8 +25,6 @@ def run(method, stop=None, problem=None, **more):
     return fedsim.simulate(strategy, problem or fedsim.Quadratic(), system, stop=stop, clients=6, cohort=3, **more)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", METHODS)
 def test_a_row_equals_the_end_of_a_run_that_stops_at_its_time(method):
     plain, grid = run(method), run(method, eval_seconds=PERIOD)
@@ -43,7 +41,6 @@ def test_a_row_equals_the_end_of_a_run_that_stops_at_its_time(method):
         )
 
 
-@pytest.mark.repeats
 def test_an_unchanged_model_is_evaluated_once():
     class Counting(fedsim.Quadratic):
         calls = 0
@@ -56,7 +53,6 @@ def test_an_unchanged_model_is_evaluated_once():
     assert Counting.calls == rows["version"].nunique() < len(rows)
 
 
-@pytest.mark.repeats
 def test_a_target_stops_the_run_on_the_grid_and_a_budget_at_an_instant():
     rows = run("fedavg", eval_seconds=PERIOD).metrics
     first = rows[rows["version"] == 3].iloc[0]
@@ -70,7 +66,6 @@ def test_a_reference_counts_rounds():
     assert run("local", eval_seconds=PERIOD, eval_every=2).metrics["round"].tolist() == [0, 2, 4, 6]
 
 
-@pytest.mark.repeats
 def test_a_run_that_is_stopped_between_instants_resumes_to_the_same_table(tmp_path):
     def interrupt(sim):
         if len(sim.evaluation.log) == 5:

@@ -103,7 +103,6 @@ def test_drop_out_is_heard_of_after_the_detection_time_and_uploads_nothing(when,
     assert times(task)[3] is None
 
 
-@pytest.mark.repeats
 def test_drop_out_takes_its_share_of_tasks_and_any_takes_all_three_stages():
     system = fedsim.System(compute.ConstantCompute(mean=1.0), network.ConstantNetwork(), faults=Faults(0.3, "any"))
     run = fedsim.simulate(FedAvg(ONE_STEP), fedsim.ScheduleOnly(1000), system, stop=fedsim.Stop(rounds=100))
@@ -192,7 +191,6 @@ def test_a_deadline_runs_while_a_task_is_paused():
     assert (task.outcome, task.down_bytes, task.up_bytes) == ("late", 500_000, 0)
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("detect", [0.0, 1.25])
 @pytest.mark.parametrize(
     ("gone", "down", "up"),
@@ -374,8 +372,6 @@ def counts_of(strategy, system, stop, clients=20, **more):
     return run, np.array([kept[-1].state(client, "count").item() for client in range(clients)])
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("stragglers", ["cancel", "late"])
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_clients_state_counts_its_applied_tasks_and_no_others(stragglers, seed):

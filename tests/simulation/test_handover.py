@@ -66,7 +66,6 @@ CASES = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("kind", [Recording, Background])
 @pytest.mark.parametrize("case", CASES)
@@ -87,7 +86,6 @@ def test_a_round_with_a_deadline_is_still_trained_together():
     assert len(pool.batches) == 6
 
 
-@pytest.mark.repeats
 def test_a_task_that_was_held_back_is_trained_if_it_is_needed_after_all():
     class Choosy(FedAvg):
         def on_reply(self, fed, reply):
@@ -103,7 +101,6 @@ def test_a_task_that_was_held_back_is_trained_if_it_is_needed_after_all():
     assert pool.trained == set(events.task[events.arrived.notna()])
 
 
-@pytest.mark.repeats
 def test_workers_get_a_task_before_the_next_update_is_awaited():
     pool = Background()
     events = simulate(FedBuff(LOCAL), pool).events.set_index("task")

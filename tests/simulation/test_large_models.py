@@ -103,7 +103,6 @@ OTHER_WEIGHTS: dict[str, Callable[..., fedsim.Run]] = {
 RUNS = KNOWN_WEIGHTS | OTHER_WEIGHTS
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", RUNS)
 def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: Callable[[], None]) -> None:
     summed = Summed()
@@ -117,8 +116,6 @@ def test_a_running_sum_gives_the_model_of_a_sum_at_the_end(name: str, enlarge: C
     torch.testing.assert_close(running.model, whole.model, rtol=0, atol=tolerance)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["late", "dropouts", "samples", "private", "fedadmm"])
 def test_groups_and_a_resume_within_a_sum_change_no_bit(
     name: str, enlarge: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -131,7 +128,6 @@ def test_groups_and_a_resume_within_a_sum_change_no_bit(
     assert resumed.manifest["group_sizes"]["max"] > 1
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_changes_no_bit(enlarge: Callable[[], None]) -> None:
     from fedsim.pool.ray import RayPool
@@ -141,7 +137,6 @@ def test_ray_changes_no_bit(enlarge: Callable[[], None]) -> None:
         assert hashes(RUNS[name](pool=RayPool(1))) == hashes(RUNS[name]())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("make", [FedAvg, FedBuff, Scaffold, FedADMM])
 def test_updates_are_freed_as_they_arrive(make: Any, enlarge: Callable[[], None]) -> None:
     updates: list[weakref.ref[Tensor]] = []
@@ -230,8 +225,6 @@ def assigned() -> FedAvg:
     return strategy
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "run",
     [

@@ -75,7 +75,6 @@ SIZES = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize(("src", "dst", "rate"), [(SERVER, 2, 1000), (1, SERVER, 500), (1, 2, 500)])
 def test_a_message_arrives_after_latency_and_bytes_over_the_slower_end(src, dst, rate, size):
@@ -125,7 +124,6 @@ def test_without_a_network_a_message_takes_a_nanosecond():
     assert [at for at, *_ in strategy.got] == [1e-9]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("back", "delivered"), [(0.5, True), (0.58, False), (0.6, False)])
 def test_a_message_to_a_node_that_is_offline_when_it_arrives_is_not_delivered(back, delivered):
     # 40 bytes at 500 a second and half a second of latency: there at 0.58; presence changes after messages.
@@ -260,7 +258,6 @@ def test_offline_nodes_keep_their_vector_and_the_mean_is_kept_too():
     assert sorted(zip(run.links.src, run.links.dst, strict=True)) == [(0, 1), (1, 0), (3, 4), (4, 3)]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("absent", [[], [1], [0, 3, 4], [0, 1, 2, 3, 4, 5]])
 def test_rows_sum_to_one_whoever_is_away(absent):
     strategy = Mixer(torch.ones(6, 2, dtype=torch.float64), ring(6, own=0.3))
@@ -343,7 +340,6 @@ def peers(lr, rounds, n=6, d=4):
     return run, strategy, problem
 
 
-@pytest.mark.repeats
 def test_peers_follow_decentralised_sgd_to_the_last_digit():
     run, strategy, problem = peers(lr=0.1, rounds=25)
     x, matrix = np.zeros((6, 4)), ring(6).numpy()
@@ -358,8 +354,6 @@ def test_peers_follow_decentralised_sgd_to_the_last_digit():
     assert np.allclose(run.metrics.distance, 0.9 ** (2 * np.arange(26)) * (problem.optimum**2).sum(), rtol=1e-9)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("lr", "rounds"), [(0.2, 80), (0.05, 320)])
 def test_peers_settle_as_close_to_consensus_as_the_rate_allows(lr, rounds):
     _, strategy, problem = peers(lr, rounds)

@@ -28,7 +28,6 @@ class Nodes(FedAvg):
         return {"global": fed.model, self.name: self.nodes}
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("name", "label"), [("nodes", "consensus"), ("top5", "top5_consensus")])
 def test_a_stack_of_models_is_evaluated_row_by_row(name, label):
     nodes = torch.from_numpy(np.random.default_rng(1).normal(size=(13, 35))).float()
@@ -85,7 +84,6 @@ def test_a_strategy_may_say_what_the_clients_own_models_are_and_need_no_global_o
 # ---- peers -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("method", [DFedAvg, DPSGD])
 def test_the_nodes_of_peers_are_what_is_evaluated_beside_their_mean(method):
     strategy, made = method(fedsim.LocalSGD(lr=0.3, batch_size=5)), problem(client_test=0.3)
@@ -103,7 +101,6 @@ def test_the_nodes_of_peers_are_what_is_evaluated_beside_their_mean(method):
         assert run.clients.own_accuracy[client] == pytest.approx(own, nan_ok=True)
 
 
-@pytest.mark.repeats
 def test_dpsgd_takes_one_step_per_round_however_many_batches_there_are():
     run = simulate(DPSGD(fedsim.LocalSGD(lr=0.3, batch_size=5)), fedsim.Stop(rounds=3), problem(), clients=9)
     assert (prepared(9).samples > 5).any()
@@ -134,7 +131,6 @@ def peers(eval_peers, rounds=3, **more):
     return fedsim.simulate(method, fedsim.Quadratic(), clients=40, stop=fedsim.Stop(rounds=rounds), **more)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("spacing", [{}, {"eval_every": 2}, {"eval_seconds": 0.5}])
 def test_peers_may_be_evaluated_only_at_the_end(spacing):
     always, at_end = peers("always", **spacing).metrics, peers("end", **spacing).metrics
@@ -144,7 +140,6 @@ def test_peers_may_be_evaluated_only_at_the_end(spacing):
     assert at_end[list(always)].equals(always)
 
 
-@pytest.mark.repeats
 def test_a_longer_run_evaluates_the_peers_at_its_new_end(tmp_path):
     peers("end", rounds=2, out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(keep_final=True))
     assert peers("end", out=tmp_path / "run", resume=True).metrics.equals(peers("end").metrics)

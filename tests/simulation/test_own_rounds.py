@@ -28,7 +28,6 @@ def sizes(run):
     return run.events.query("outcome == 'applied'").groupby("dispatched").size().tolist()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("round", [{}, {"deadline": 1000}, {"sampling": "binomial"}, {"sampling": "online"}])
 def test_a_round_uses_all_clients_that_it_has_asked(round, is_large, monkeypatch):
@@ -63,7 +62,6 @@ def test_other_noise_allows_it(noise_by, cohort):
     assert sizes(run) == [2, 3, 4, 5]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("is_old", [False, True])
 def test_an_extended_run_checks_the_round_after_its_old_end(is_old, tmp_path, monkeypatch):
     def run(rounds, **more):
@@ -98,7 +96,6 @@ class AsDrawn(FedAvg):
         return super().dispatch(fed, clients)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("more", [{"noise_by": "client"}, {"noise_by": "server", "correlation": 0.5}])
 def test_own_clients_do_not_exceed_the_target_epsilon(more):
     privacy = fedsim.GaussianNoise(epsilon=5, **more)
@@ -123,7 +120,6 @@ def test_amplification_needs_the_drawn_clients():
         simulate(strategy, privacy=fedsim.GaussianNoise(noise_by="server"))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["aggregate", "dispatch", "schedule"])
 def test_the_momentum_has_the_learning_rate_of_its_round(name):
     def method(self, fed, *more):
@@ -156,7 +152,6 @@ class Halved(fedsim.PlainStep):
         return step / 2
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("server", [None, fedsim.Adam(), Momentum(), NesterovMomentum(), Halved()])
 @pytest.mark.parametrize("kind", [WithoutServer, AsynchronousWithoutServer, WithCopies, GrowingRounds])
 def test_an_unused_server_optimizer_gets_one_warning(kind, server, caplog):
@@ -166,7 +161,6 @@ def test_an_unused_server_optimizer_gets_one_warning(kind, server, caplog):
     assert caplog.text.count("without calling self.server(step)") == is_unused
 
 
-@pytest.mark.repeats
 def test_a_method_states_its_concurrency():
     class Three(AsynchronousWithoutServer):
         def schedule(self, fed):

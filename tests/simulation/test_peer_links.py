@@ -63,8 +63,6 @@ def test_single_messages_wait_for_earlier_ones_on_either_link():
     assert run.links.arrived.tolist() == [1.25, 2.25, 6.25, 6.25, 6.75]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_no_peer_sends_or_receives_more_than_its_link_carries(seed):
     random = np.random.default_rng(seed)
@@ -83,7 +81,6 @@ def test_no_peer_sends_or_receives_more_than_its_link_carries(seed):
                 assert (later.arrived - 0.125 - begin >= needed - 1e-7).all()
 
 
-@pytest.mark.repeats
 def test_a_resume_keeps_what_waits_on_the_links(tmp_path):
     def run(**more):
         network = LognormalNetwork(down=1e-3, up=1e-3)

@@ -24,7 +24,6 @@ METHODS = {
     "local": lambda: Local(fedsim.LocalSGD(**STEPS)),
     "centralized": lambda: Centralized(fedsim.LocalSGD(**STEPS)),
 }
-QUICK = ("ditto", "pfedme", "peers")
 CLIENTS = 6
 
 
@@ -35,9 +34,7 @@ def run(method, stop=None, problem=(), **more):
     return fedsim.simulate(METHODS[method](), made, stop=stop, clients=CLIENTS, cohort=2, **more), made
 
 
-@pytest.mark.parametrize(
-    "method", [name if name in QUICK else pytest.param(name, marks=pytest.mark.repeats) for name in METHODS]
-)
+@pytest.mark.parametrize("method", METHODS)
 def test_the_personal_measure_is_that_of_the_saved_models(method, tmp_path):
     has_own = method not in ("shared", "centralized")
     result, problem = run(method, out=tmp_path, checkpoint=fedsim.CheckpointSchedule(own_models=has_own))
@@ -57,14 +54,12 @@ def test_the_personal_measure_is_that_of_the_saved_models(method, tmp_path):
     assert ("on the test set" in result.describe()) == (method != "private")
 
 
-@pytest.mark.repeats
 def test_private_layers_leave_clients_the_same_examples():
     problems = [run(method, fedsim.Stop(rounds=1))[1] for method in ("shared", "private")]
     for part in ("test", "validation"):
         assert torch.equal(*(each.part_rows(np.arange(CLIENTS), part) for each in problems))
 
 
-@pytest.mark.repeats
 def test_patience_and_the_best_model_follow_the_twin():
     result, _ = run("ditto", fedsim.Stop(rounds=60, patience=1), {"monitor": "personal"})
     values = result.metrics["personal_val_accuracy"].to_numpy()

@@ -34,7 +34,6 @@ JITTERS = {"lognormal": 100.0, "exponential": 1.0, "normal": 0.3}
 sizes = st.integers(0, 10**15)
 
 
-@pytest.mark.slow
 @given(
     net=st.sampled_from(NETWORKS),
     law=st.sampled_from(sorted(JITTERS)),
@@ -141,7 +140,6 @@ def test_a_pick_takes_the_first_idle_clients_it_tries() -> None:
     assert min(seen.values()) > 50
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("k", [1, 7, 300, 2500])
 def test_picks_of_any_size_follow_the_definition(k: int) -> None:
     class Picky(FedAvg):

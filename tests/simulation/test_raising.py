@@ -56,8 +56,6 @@ def test_dropped_failures_are_lost_before_the_upload_and_change_nothing_else(rul
     assert (again.dispatched.diff().dropna() >= failed.computed.iloc[0] - failed.dispatched.iloc[0]).all()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_run_in_which_everybody_fails_ends():
     class Hopeless(fedsim.LocalSGD):
         def direction(self, ctx, x, batch):
@@ -99,7 +97,6 @@ WRONG = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", WRONG)
 def test_whatever_client_code_gives_back_the_error_names_the_client(case):
     what, expected = WRONG[case]
@@ -119,7 +116,6 @@ def test_a_lack_of_memory_ends_the_run_whatever_the_policy():
         raising(finishing(hungry), "drop")
 
 
-@pytest.mark.repeats
 def test_what_a_rule_writes_to_itself_reaches_no_other_task():
     class Counting(fedsim.LocalSGD):
         count = 0

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support import ONE_STEP, Scripted, simulate
-from support.every_strategy import LIVELY, PEERS, QUICK, assembled, run
+from support.every_strategy import LIVELY, NAMES, PEERS, assembled, run
 
 import fedsim
 from fedsim import Stop
@@ -30,9 +30,7 @@ class Sparse(fedsim.Quadratic):
         self.samples = np.where(np.arange(clients) % 3 == 1, 0, 5)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", NAMES)
 def test_nine_rounds_are_nine_server_steps_or_exchanges_or_cohorts(name: str, tmp_path: Path) -> None:
     """Clients come and go, drop out and differ in speed, and those without examples are never asked."""
     assembly = assembled(name, *LIVELY, "problem=quadratic", out=tmp_path / "run")
@@ -57,7 +55,6 @@ def test_nine_rounds_are_nine_server_steps_or_exchanges_or_cohorts(name: str, tm
 SLOT = 1.0
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("make", [FedAvg, FedAU, KnownProbability])
 def test_rates_and_evaluations_follow_the_rounds_whatever_the_cohort(make: Any) -> None:
     """All clients that are online take part, so the cohort must not show in anything."""

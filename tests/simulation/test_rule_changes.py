@@ -54,14 +54,12 @@ def assert_same(run, other):
     assert run.summary["time"] == other.summary["time"]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", VALUES)
 def test_a_changed_number_acts_like_a_rule_that_was_made_with_it(name, caplog):
     assert_same(run_of(Changing, name), run_of(WithJobs, name))
     assert not caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "more",
     [
@@ -77,7 +75,6 @@ def test_with_other_features(more):
     assert_same(run_of(Changing, "prox", **more), run_of(WithJobs, "prox", **more))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("replaces", [False, True])
 @pytest.mark.parametrize("name", ["batch_size", "strength"])
 def test_after_a_resume(name, replaces, tmp_path, caplog):
@@ -132,7 +129,6 @@ def test_an_older_node_is_named(tmp_path):
         deployed(grid)
 
 
-@pytest.mark.repeats
 def test_a_node_follows_the_direction(tmp_path):
     run = deployed(grid_of(tmp_path, *IMAGES, "local._target_=support.changing_rules.TwoForms", "local.steps=2"))
     assert run.summary["updates"] == 6
@@ -146,7 +142,6 @@ def test_numbers_that_cannot_be_right_are_rejected():
         simulate(Changing(name="momentum", values=[1.5]))
 
 
-@pytest.mark.repeats
 def test_a_term_that_mixes_clients_is_found_when_it_begins_to_act():
     class Normed(Shrinking):
         def direction(self, ctx, x, batch):
@@ -161,7 +156,6 @@ class Holding(fedsim.LocalSGD):
     mode: str = "a"
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("change", "key"),
     [
@@ -191,7 +185,6 @@ def test_a_number_that_the_rule_lacks_gets_a_warning(caplog):
     assert "local.mu=0.5: has no effect" in caplog.text
 
 
-@pytest.mark.repeats
 def test_fednova_normalises_by_the_numbers_that_its_tasks_had():
     class Briefly(FedNova):
         def aggregate(self, fed, replies):
@@ -250,7 +243,6 @@ class OneByOne(FedAvg):
         return {}
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("name", "remedy"), [("lr", "ctx.lr"), ("steps", "steps to fed.dispatch"), ("prox", "message")]
 )
@@ -281,7 +273,6 @@ class JobForEach(FedAvg):
         return [fed.dispatch(client, job=str(client))[0] for client in clients.tolist()]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("optimizer", "more"),
     [

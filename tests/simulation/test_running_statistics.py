@@ -75,8 +75,6 @@ def test_the_median_takes_the_median_of_statistics(rule: Mean) -> None:
     torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], expected)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: type(rule).__name__)
 def test_one_site_in_other_units_does_not_move_the_statistics(kind: Any, rule: Mean) -> None:
@@ -86,13 +84,11 @@ def test_one_site_in_other_units_does_not_move_the_statistics(kind: Any, rule: M
     assert (model["0.running_mean"] - 0.5).abs().max() < 0.6
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Mean(), TrimmedMean(0), NormBound(1e9), CentredClipping(1e9)])
 def test_a_rule_that_removes_nothing_gives_the_mean(rule: Mean) -> None:
     torch.testing.assert_close(simulate(FedAvg, rule).model["0.running_var"], variances(BROKEN).mean(dim=0))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [NormBound(), CentredClipping()])
 def test_clipping_does_not_delay_large_statistics(rule: Mean) -> None:
     found = simulate(FedAvg, rule, 100 * X).model["0.running_var"]
@@ -154,7 +150,6 @@ def test_small_shares_add_up_in_bfloat16() -> None:
     assert values.tolist() == pytest.approx([2 - 0.999**500] * 2, rel=2**-8)
 
 
-@pytest.mark.repeats
 def test_a_rule_with_state_resumes_with_the_same_bits(tmp_path: Path) -> None:
     def run(**more: Any) -> fedsim.Run:
         return simulate(FedAvg, CentredClipping(0.1), **more)
@@ -162,7 +157,6 @@ def test_a_rule_with_state_resumes_with_the_same_bits(tmp_path: Path) -> None:
     assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 2)) == hashes(run())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 @pytest.mark.parametrize(
     ("rule", "weighting", "warnings"), [(Median(), "samples", 1), (Median(), "uniform", 0), (Mean(), "samples", 0)]
@@ -174,7 +168,6 @@ def test_robust_rules_warn_of_sample_weights(
     assert caplog.text.count("set strategy.weighting=uniform") == warnings
 
 
-@pytest.mark.slow
 def test_a_deployment_warns_and_combines_statistics_as_a_simulation(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -210,7 +203,6 @@ def with_batch_norm(strategy: fedsim.Strategy, momentum: float = 0.1, **more: An
     return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=7, cohort=7, **more)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("uploads", "momentum", "warns"), [("delta", 0.1, 1), ("model", 0.1, 0), ("delta", 0.0, 0)])
 def test_own_models_learn_the_statistics_or_get_a_warning(
     uploads: str, momentum: float, warns: int, caplog: pytest.LogCaptureFixture
@@ -222,7 +214,6 @@ def test_own_models_learn_the_statistics_or_get_a_warning(
         torch.testing.assert_close(run.model, with_batch_norm(FedAvg(rule, "uniform"), momentum).model)
 
 
-@pytest.mark.repeats
 def test_an_edge_that_still_has_the_first_model_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     system = fedsim.System(UniformCompute(), edges=Edges(count=3))
     with_batch_norm(HierFAVG(edge_rounds=4, cloud="buffered", buffer_size=2), system=system)
@@ -239,7 +230,6 @@ OLD_STARTS = {
 }
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize("start", OLD_STARTS)
 def test_an_old_global_model_gets_no_warning(start: str, caplog: pytest.LogCaptureFixture) -> None:
     models = []

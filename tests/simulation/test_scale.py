@@ -74,9 +74,7 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
 needs_proc = pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="peak memory is read from /proc")
 
 
-@pytest.mark.slow
 @needs_proc
-@pytest.mark.long
 def test_memory_of_a_client_that_nobody_touched() -> None:
     few, many = 10_000, 1_000_000
     peaks = []
@@ -101,10 +99,8 @@ sys.exit(status)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")  # never at the same time as the test that watches the memory of the whole machine
 @needs_proc
-@pytest.mark.long
 def test_a_million_clients_from_the_command_line(tmp_path: Path) -> None:
     out = tmp_path / "million"
     done = python("-c", WHOLE_RUN, str(out))

@@ -72,7 +72,6 @@ def frequencies(sim: MadeUp, selection: Selection, k: int, picks: int = 1500) ->
 # ---- choices ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_power_of_choice_takes_the_largest_losses_of_its_candidates() -> None:
     sim = MadeUp([5, 1, 4, 2, 3, 6])
     assert sim.choose(PowerOfChoice(ratio=3), 2) == {0, 5}  # all are candidates
@@ -228,8 +227,6 @@ def test_chosen_clients_have_the_largest_losses_at_the_current_model() -> None:
 SELECTIONS = [PowerOfChoice(), Fastest(), Oort(), ClientCurriculum(rounds=12)]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("selection", SELECTIONS, ids=lambda each: type(each).__name__)
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff])
 def test_interrupted_runs_choose_the_same_clients(selection: Selection, strategy: Any, tmp_path: Path) -> None:

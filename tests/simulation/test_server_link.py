@@ -41,7 +41,6 @@ def test_equal_uploads_end_together_when_the_link_has_carried_them_all(network):
     assert tasks.up_seconds.tolist() == [8.0] * 100
 
 
-@pytest.mark.repeats
 def test_the_times_of_an_asynchronous_run_are_those_of_exact_fractions():
     network = LognormalNetwork(latency=0.125, server_in=12, server_out=30)
     run = simulate(
@@ -148,8 +147,6 @@ def mixture(name, limit=None, seconds=0.0, stop=None, seed=0, **more):
     )  # fmt: skip
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", MIXTURES)
 def test_a_limit_that_never_binds_changes_nothing(name):
     for stop in (None, fedsim.Stop(bytes=3001)):
@@ -159,8 +156,6 @@ def test_a_limit_that_never_binds_changes_nothing(name):
         assert limited.metrics.equals(free.metrics)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(("seed", "name"), list(enumerate(MIXTURES)))
 def test_no_link_carries_more_than_its_capacity_and_no_byte_is_lost(seed, name):
     seen = []
@@ -183,8 +178,6 @@ def test_no_link_carries_more_than_its_capacity_and_no_byte_is_lost(seed, name):
     assert hashes(run) == hashes(mixture(name, limit, 0.05 * (seed % 2), seed=seed))  # reading the bytes has no effect
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", MIXTURES)
 def test_a_resume_in_the_middle_of_transfers_gives_the_same_bits(name, tmp_path):
     def run(**more):
@@ -199,7 +192,6 @@ def test_a_resume_in_the_middle_of_transfers_gives_the_same_bits(name, tmp_path)
     assert resumed.links.equals(whole.links)
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize("name", ["pauses", "losses"])
@@ -247,7 +239,6 @@ def test_a_deadline_refers_to_the_arrival():
     assert run.metrics.time.iloc[-1] == 4
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("deadline", "times"), [(2, [0, 2, 5.5, 9]), (1, [0, 1, 3.5, 6])])
 def test_a_deadline_begins_when_the_model_is_ready(deadline, times):
     strategy = FedAvg(ONE_STEP, round=fedsim.Round(deadline=deadline))
@@ -268,7 +259,6 @@ def test_fedcompass_does_not_take_the_step_for_a_slow_client():
     assert strategy.compass.seconds_per_step == {0: pytest.approx(1)}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("server_out", [None, 1e6])
 @pytest.mark.parametrize(("offline", "online", "ready"), [(4, 5, 7), (4, 9, 9), (7.5, 8.5, 8)])
 def test_a_pause_during_the_step_does_not_repeat_the_wait(offline, online, ready, server_out):

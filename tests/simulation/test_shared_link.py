@@ -35,7 +35,6 @@ def test_ends_computed_by_hand(flows, seconds):
     assert ends_on_link(10 * MB, flows) == [each * NS for each in seconds]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("seed", range(40))
 def test_random_flows_end_as_with_exact_fractions_in_any_order(seed):
     draw = random.Random(seed)

@@ -36,7 +36,6 @@ class Smallest(fedsim.Mean):
         return min(updates, key=lambda each: each.norm())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Median, Smallest])
 @pytest.mark.parametrize(("base", "method"), [(FedAvg, "aggregate"), (FedBuff, "on_reply")])
 def test_a_subclass_that_calls_super_uses_the_aggregator(base, method, rule, caplog):
@@ -118,7 +117,6 @@ def test_the_log_names_an_override_with_its_cost_and_remedy(make, words, tmp_pat
     assert all(word in line for word in words)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("kind", "name"),
     [(FedCompass, "alpha"), (FedCompass, "server_lr"), (FedCompass, "max_steps"), (FedCompass, "p"), (FedADMM, "rho"),
@@ -132,7 +130,6 @@ def test_an_attribute_with_a_name_of_the_method_gets_a_warning(kind, name, caplo
     assert [f".{name}=1" in each for each in caplog.messages] == [True]
 
 
-@pytest.mark.repeats
 def test_a_change_during_the_run_gets_a_warning_only_if_it_has_no_effect(caplog):
     assert bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "alpha", 0.5)) == bits(
         FedCompass(server_lr=0.5)
@@ -147,7 +144,6 @@ def test_a_counter_in_place_of_the_round_is_named():
         bits(FedAvg(), observer=lambda sim: setattr(sim.strategy, "round", 0))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("base", [FedBuff, FedFix, FedAT, FedCompass, Scaffold, FedADMM])
 def test_private_names_of_a_subclass_are_its_own(base):
     class Own(base):
@@ -159,7 +155,6 @@ def test_private_names_of_a_subclass_are_its_own(base):
     assert bits(Own()) == bits(base())
 
 
-@pytest.mark.repeats
 def test_an_override_of_a_helper_of_fedcompass_keeps_its_effect():
     class Halved(FedCompass):
         def _weight(self, *given):

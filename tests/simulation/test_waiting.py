@@ -27,7 +27,6 @@ def follow(script, rule=None, **more):
     return strategy, run
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(("script", "own", "mirrored", "outcomes"), SCRIPTS.values(), ids=SCRIPTS)
 def test_the_last_task_starts_from_what_earlier_ones_have_left(script, own, mirrored, outcomes):
     strategy, run = follow(script)
@@ -36,7 +35,6 @@ def test_the_last_task_starts_from_what_earlier_ones_have_left(script, own, mirr
     assert not run.summary.get("warnings")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["running successor", "waiting successors", "reverse order"])
 def test_a_resumed_run_has_the_waiting_states(name, tmp_path):
     script, own, mirrored, outcomes = SCRIPTS[name]
@@ -99,8 +97,6 @@ def buffered(buffer_size, rule=None, observer=lambda sim: None, **more):
     return fedsim.simulate(strategy, problem, system, stop=stop, clients=3, cohort=3, observer=observe, **more), states
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("way", ["plain", "error feedback", "disk", "large", "personal model", "optimizer"])
 def test_the_states_of_clients_do_not_depend_on_the_size_of_the_buffer(way, monkeypatch):
     more = {
@@ -117,7 +113,6 @@ def test_the_states_of_clients_do_not_depend_on_the_size_of_the_buffer(way, monk
     assert all(torch.equal(waited[client], at_once[client]) for client in waited)
 
 
-@pytest.mark.repeats
 def test_waiting_states_on_the_disk_survive_a_resume(tmp_path):
     heads = []
 

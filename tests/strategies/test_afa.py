@@ -109,9 +109,7 @@ def distance(x: Bowls, pace: Bowls) -> float:
     return float(((x - (weighted * b).sum(axis=0) / weighted.sum(axis=0)) ** 2).sum())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("size", "server_lr"), [(1, 0.1), (3, 0.3)])
-@pytest.mark.long
 def test_the_squared_error_of_afa_cs_vanishes_with_the_local_rate_a_hundredfold_per_tenth(
     size: int, server_lr: float
 ) -> None:
@@ -125,8 +123,6 @@ def test_the_squared_error_of_afa_cs_vanishes_with_the_local_rate_a_hundredfold_
     assert errors[2] < 1e-10
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_afa_cd_keeps_the_bias_of_the_arrivals_however_small_the_local_rate() -> None:
     # Its models swing about the optimum of the objective in which a client counts by its share of arrivals.
     models: list[Bowls] = []
@@ -137,8 +133,6 @@ def test_afa_cd_keeps_the_bias_of_the_arrivals_however_small_the_local_rate() ->
     assert distance(mean, np.ones(6)) > 0.3
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_every_client_weighs_alike_in_afa_cs_and_by_its_arrivals_in_afa_cd() -> None:
     # Server rate 1: the model is the sum of all weights so far.
     rule, stop = OneHot(steps=10), fedsim.Stop(time_limit=100.0)
@@ -151,14 +145,12 @@ def test_every_client_weighs_alike_in_afa_cs_and_by_its_arrivals_in_afa_cd() -> 
     assert model(mixed).sum() == pytest.approx(mixed.summary["version"], rel=1e-12)
 
 
-@pytest.mark.repeats
 def test_clients_that_have_not_come_yet_count_as_zero_in_afa_cs() -> None:
     done = run(AfaCs(OneHot(steps=10), 1.0, 1), problem=Untrained(6), stop=fedsim.Stop(time_limit=0.3))
     assert done.summary["version"] == 1  # client 1 after 0.2 s, alone
     np.testing.assert_allclose(model(done), [0, 1 / 6, 0, 0, 0, 0], rtol=1e-15)
 
 
-@pytest.mark.repeats
 def test_of_a_clients_two_results_in_one_step_of_afa_cs_the_later_counts_and_both_are_used() -> None:
     done = run(AfaCs(OneHot(steps=10), 1.0, 2), problem=Untrained(6), stop=fedsim.Stop(time_limit=0.39))
     assert done.summary["version"] == 1  # clients 1 and 4, after 0.2 and 0.37 s
@@ -167,7 +159,6 @@ def test_of_a_clients_two_results_in_one_step_of_afa_cs_the_later_counts_and_bot
     assert twice.events[twice.events.outcome == "applied"].client.tolist() == [1, 4, 1]
 
 
-@pytest.mark.repeats
 def test_twice_the_steps_are_not_twice_the_weight() -> None:
     # Client 0 makes two steps in the time of one, at local rate 1e-6: a mean gradient hardly changes, a sum doubles.
 
@@ -201,8 +192,6 @@ def test_with_everybody_in_every_step_it_is_fedavg_of_server_rate_eta_over_local
 # ---- who comes when, and for how long --------------------------------------------------------------------
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_every_number_of_steps_up_to_the_most_is_equally_likely_and_the_clients_own() -> None:
     few = run(AfaCd(), stop=fedsim.Stop(updates=2000), problem=Untrained(4)).events
     counts = np.bincount(few.steps, minlength=21)
@@ -217,15 +206,12 @@ def test_every_number_of_steps_up_to_the_most_is_equally_likely_and_the_clients_
         assert mine[: len(other)] == other[: len(mine)]
 
 
-@pytest.mark.repeats
 def test_a_setting_takes_the_place_of_the_draws() -> None:
     events = run(AfaCs(fedsim.LocalSGD(lr=0.01, steps=[3, 1, 4, 1, 5, 9]), 0.01)).events
     assert events.groupby("client").steps.unique().apply(list).tolist() == [[3], [1], [4], [1], [5], [9]]
     assert set(run(AfaCs(max_steps=1)).events.steps) == {1}
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_pauses_are_exponential_and_end_when_the_client_says() -> None:
     rule = fedsim.LocalSGD(lr=0.01, steps=1)
     done = run(AfaCd(rule, pause=2.0), stop=fedsim.Stop(updates=2000), problem=Untrained(4))
@@ -273,7 +259,6 @@ def test_what_makes_no_mean_gradient_is_refused(method: Any) -> None:
             method(**{key: value})
 
 
-@pytest.mark.repeats
 def test_a_run_with_pauses_resumes_to_the_same_bits(tmp_path: Path) -> None:
     def once(**more: Any) -> fedsim.Run:
         return run(AfaCs(pause=1.0), **more)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 from support.unbiased import SECONDS, SHARES, OneHot, mean_weights, run
 
 from fedsim.devices.network import ConstantNetwork
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 
 
-@pytest.mark.oracle
 def test_link_time_counts_as_time_of_the_client() -> None:
     # 48 bytes at 4.8 kB/s down and half of that up: 10 + 20 ms, and a second's latency each way.
     network = ConstantNetwork(down=0.0384, up=0.0192, latency=1.0)

@@ -85,7 +85,6 @@ def original(file, width):
     return bits(method(included(file), file), width)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("width", [SMALL, LARGE])
 @pytest.mark.parametrize("file", METHODS)
 def test_a_copy_has_the_same_bits_until_it_is_edited(file, width, copied, caplog):
@@ -95,7 +94,6 @@ def test_a_copy_has_the_same_bits_until_it_is_edited(file, width, copied, caplog
     assert "direction" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("file", METHODS)
 @pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"])
 def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
@@ -103,7 +101,6 @@ def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
     assert "direction" not in caplog.text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("file", "name"),
     [
@@ -120,7 +117,6 @@ def test_also_with_weight_decay_around_another_rule(file, name, copied):
     assert bits(old) == bits(new)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("width", [SMALL, LARGE])
 @pytest.mark.parametrize("file", ["scaffold_m", "fedadmm"])
 def test_an_edited_direction_wins_over_the_second_form(file, width, copied, caplog):
@@ -130,7 +126,6 @@ def test_an_edited_direction_wins_over_the_second_form(file, width, copied, capl
     assert caplog.text.count("delete as_correction") == bool(instruction_sets())
 
 
-@pytest.mark.repeats
 def test_so_it_does_with_private_examples(copied):
     texts = released("fedadmm"), inspect.getsource(included("fedadmm"))
     modules = [*(copied(each, *METHODS["fedadmm"][1:]) for each in texts), included("fedadmm")]
@@ -140,7 +135,6 @@ def test_so_it_does_with_private_examples(copied):
     assert twice == once != unedited
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "use",
     ["{}.clamp(-1, 1)", "2 * {}", "{}.norm()", "{}.sum()", "{}[:2]", "fed.model - {}", "torch.stack([{}])", "-{}"],

@@ -62,7 +62,6 @@ def computed_again(graph: Topology, nodes: int, run: fedsim.Run) -> tuple[NDArra
     return state, len(events)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("graph", [Grid(), Exponential()])
 def test_it_is_the_method_of_the_paper_whatever_the_devices(graph: Topology) -> None:
     nodes = 7
@@ -93,7 +92,6 @@ class Star(Topology):
         return graph
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "communication", "rounds", "low", "high"),
     [
@@ -103,7 +101,6 @@ class Star(Topology):
         (Full(), 0.25, 25, 1e3, np.inf),
     ],
 )
-@pytest.mark.long
 def test_it_converges_linearly_unless_it_communicates_too_little(
     graph: Topology, communication: float, rounds: int, low: float, high: float
 ) -> None:
@@ -117,7 +114,6 @@ def test_it_converges_linearly_unless_it_communicates_too_little(
 SMALL = ["problem=quadratic", "clients=5", "rounds=4", "topology=grid"]
 
 
-@pytest.mark.repeats
 def test_it_resumes_to_the_same_bits(tmp_path: Path) -> None:
     def once(out: Path, **more: Any) -> fedsim.Run:
         return run_strategy("dadao", *SMALL, "compute.jitter=0.3", "network=mobile", out=out, **more)
@@ -126,7 +122,6 @@ def test_it_resumes_to_the_same_bits(tmp_path: Path) -> None:
     assert hashes(interrupted(once, tmp_path / "parts", lambda sim: sim.updates == 7)) == hashes(whole)
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(
     ("setting", "line"),
     [

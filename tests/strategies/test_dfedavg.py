@@ -49,7 +49,6 @@ class Scattered(DFedAvg):
         self.history.append(models)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("graph", GRAPHS, ids=NAMES)
 def test_gossip_keeps_the_mean_and_contracts_at_the_second_eigenvalue(graph: Topology) -> None:
     nodes, rounds = 20, 12
@@ -84,8 +83,6 @@ def test_the_mean_is_kept_while_nodes_come_and_go() -> None:
     assert torch.equal(strategy.history[3][2], strategy.history[2][2])  # away from 1.5 s to 4.5 s
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("graph", [Ring(), Grid(), Exponential(), Random(3)], ids=lambda graph: type(graph).__name__)
 def test_sparse_matrices_are_the_same_and_mix_the_same(graph: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
     models = torch.from_numpy(Randomness(3)("models").normal((30, 5)))
@@ -113,8 +110,6 @@ print(peak_memory())
 """
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_twenty_thousand_nodes_on_a_ring_fit_into_memory() -> None:
     done = subprocess.run([sys.executable, "-c", MANY], capture_output=True, text=True, check=True)
     assert int(done.stdout) < 1.2e9  # one dense matrix in double precision alone would take 3.2 GB
@@ -196,7 +191,6 @@ class EveryThirdRound(fedsim.Peers):
             self.train(fed)
 
 
-@pytest.mark.repeats
 def test_a_subclass_may_skip_gossip_and_mix_by_an_array() -> None:
     def model(strategy: fedsim.Strategy, rounds: int) -> Any:
         return dict(

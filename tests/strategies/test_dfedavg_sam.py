@@ -76,7 +76,6 @@ class Still(DFedAvg):
         self.history.append(models)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("gossip", [1, 2, 4])
 def test_a_round_contracts_by_the_second_eigenvalue_to_the_q(gossip: int) -> None:
     weights = Ring().mixing_matrix(12, DRAW)
@@ -106,7 +105,6 @@ def test_the_mean_is_kept_when_a_node_leaves_between_two_gossip_steps() -> None:
 # ---- time and bytes ----------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("graph", "degree"), [(Ring(), 2), (Full(), 9), (Exponential(), 6), (Grid(), 2.6)])
 @pytest.mark.parametrize("gossip", [1, 4])
 def test_every_directed_edge_carries_q_models_per_round(graph: Topology, degree: float, gossip: int) -> None:

@@ -16,8 +16,6 @@ from fedsim.topology import (
 )
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_dpsgd_comes_to_its_fixed_point_which_nears_the_optimum_as_its_rate_falls() -> None:
     nodes, eta = 5, 0.1
     bowls, strategy = Bowls(nodes), DPSGD(fedsim.LocalSGD(lr=eta), Ring())

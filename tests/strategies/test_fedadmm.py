@@ -143,8 +143,6 @@ def test_in_the_limit_each_dual_is_minus_its_clients_gradient_at_the_optimum() -
         np.testing.assert_allclose(duals[i], -a[i] * (optimum - b[i]), rtol=0, atol=1e-9)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_proximal_term_of_the_local_rule_slows_it_down_and_keeps_the_optimum() -> None:
     plain, near = (
         errors(simulate(FedADMM(LocalSGD(lr=0.2, steps=5, prox=mu), 1.0), 400, eval_every=50)) for mu in (0.0, 0.5)
@@ -153,7 +151,6 @@ def test_a_proximal_term_of_the_local_rule_slows_it_down_and_keeps_the_optimum()
     assert near[-1] < 1e-7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("warm", [False, True])
 def test_clients_without_data_hold_nobody_back(warm: bool) -> None:
     class SomeEmpty(Quadratic):
@@ -170,8 +167,6 @@ def test_clients_without_data_hold_nobody_back(warm: bool) -> None:
 # ---- rates and bias ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_paper_rule_reaches_the_optimum_under_sampling_at_the_server_step_of_the_mean() -> None:
     """20 unlike bowls, 4 per round, 5 local steps, rho = 1: known to come to 1.6e-6 or better in 400 rounds."""
     for lr, warm in ((0.1, False), (0.2, True)):
@@ -179,8 +174,6 @@ def test_the_paper_rule_reaches_the_optimum_under_sampling_at_the_server_step_of
         assert errors(run)[-1] < 1e-10
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_server_step_of_one_diverges_from_a_cold_start_and_is_slow_with_a_warm_one_and_a_small_rho() -> None:
     rule = LocalSGD(lr=0.1, steps=5)
     for rho in (0.1, 1.0):
@@ -190,8 +183,6 @@ def test_a_server_step_of_one_diverges_from_a_cold_start_and_is_slow_with_a_warm
     assert errors(simulate(FedADMM(rule, 1.0, server_lr=1.0, warm_start=True), 100, eval_every=50))[-1] > 1
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_released_rule_stalls_away_from_the_optimum() -> None:
     for eta in (0.5, 1.0):
         run = simulate(released(LocalSGD(lr=0.1, steps=5), 1.0, eta, later_server_lr=eta), 240, eval_every=60)
@@ -200,7 +191,6 @@ def test_the_released_rule_stalls_away_from_the_optimum() -> None:
         assert abs(found[-1] - found[-2]) < 2e-3  # it has stopped there
 
 
-@pytest.mark.repeats
 def test_the_released_rule_is_its_code() -> None:
     rho, lr, m = 0.3, 0.1, 20
     run = simulate(released(LocalSGD(lr=lr, steps=3, momentum=0.5), rho, switch_round=10), 20)
@@ -230,7 +220,6 @@ def test_while_all_duals_are_zero_both_are_fedprox_at_twice_the_server_step() ->
 # ---- traffic, passes, other problems -----------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedADMM, released])
 def test_one_vector_goes_down_and_one_up(method: Any) -> None:
     run = simulate(method(LocalSGD(steps=2)), 5)
@@ -240,7 +229,6 @@ def test_one_vector_goes_down_and_one_up(method: Any) -> None:
     assert (done.up_bytes == 80).all()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedADMM, released])
 def test_passes_are_drawn_anew_for_every_client_and_round(method: Any) -> None:
     problem = LeastSquares()
@@ -255,7 +243,6 @@ def test_passes_are_drawn_anew_for_every_client_and_round(method: Any) -> None:
     assert len({tuple(each) for _, each in events.sort_values("task").groupby("dispatched").steps}) > 30
 
 
-@pytest.mark.slow
 def test_on_mini_batches_of_least_squares_it_comes_far_nearer_than_fedavg() -> None:
     def gap(strategy: fedsim.Strategy) -> float:
         problem = LeastSquares(dimension=5, spread=1.0, weighting="uniform")

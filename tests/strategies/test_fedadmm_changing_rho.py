@@ -44,7 +44,6 @@ def test_against_a_plain_loop_also_after_a_resume(cohort, tmp_path, caplog):
     assert resumed.manifest["model_sha256"] == run.manifest["model_sha256"]
 
 
-@pytest.mark.repeats
 def test_with_a_grid_theta_stays_the_mean_of_the_clients():
     seen = []
     simulate(fedsim.Quadratic(), cohort=4, grid=0.1, observer=seen.append)
@@ -66,7 +65,6 @@ def test_a_rule_may_set_a_penalty_for_each_client():
     torch.testing.assert_close(runs[0].model, runs[1].model)
 
 
-@pytest.mark.repeats
 def test_at_nodes(tmp_path):
     assert main(["run", *SMALL, *GROWING, f"out={tmp_path / 'simulated'}"]) == 0
     expected = fedsim.load(tmp_path / "simulated").model

@@ -67,7 +67,6 @@ def simulate(strategy: fedsim.Strategy, rounds: int, **more: Any) -> fedsim.Run:
     return fedsim.simulate(strategy, Quadratic(), system, stop=Stop(rounds=rounds), clients=10, cohort=4, **more)
 
 
-@pytest.mark.repeats
 def test_a_round_costs_the_bytes_of_the_codes_both_ways() -> None:
     for bits in (16, 32):
         events = simulate(FedADMM(LocalSGD(lr=0.2, steps=3), 1.0, grid=0.01, bits=bits), 6).events
@@ -77,7 +76,6 @@ def test_a_round_costs_the_bytes_of_the_codes_both_ways() -> None:
         assert (done.down_bytes == 10 * bits // 8).all()
 
 
-@pytest.mark.oracle
 def test_all_that_travels_is_on_the_grid_and_the_server_knows_every_augmented_model() -> None:
     grid, rho, gaps = 0.03, 0.5, []
     strategy = FedADMM(
@@ -103,7 +101,6 @@ def test_all_that_travels_is_on_the_grid_and_the_server_knows_every_augmented_mo
     assert max(gaps) < 1e-11
 
 
-@pytest.mark.slow
 def test_the_error_is_of_the_order_of_the_grid_and_vanishes_with_it() -> None:
     """Known for a consensus quadratic: 0.9 % at a grid of 0.01, 8 % at 0.1."""
 
@@ -122,7 +119,6 @@ def test_the_error_is_of_the_order_of_the_grid_and_vanishes_with_it() -> None:
     assert none < 1e-7
 
 
-@pytest.mark.repeats
 def test_a_grid_too_fine_to_see_changes_nothing_else() -> None:
     rule = LocalSGD(lr=0.2, steps=4)
     plain, fine = (simulate(FedADMM(rule, 0.5, grid=grid, bits=32), 20).model["x"] for grid in (None, 1e-8))
@@ -130,7 +126,6 @@ def test_a_grid_too_fine_to_see_changes_nothing_else() -> None:
     assert not torch.equal(fine, plain)
 
 
-@pytest.mark.repeats
 def test_a_run_over_the_grid_that_is_stopped_ends_with_the_same_bits(tmp_path: Path) -> None:
     def once(out: Path, **more: Any) -> fedsim.Run:
         return run("fedadmm", *QUADRATIC, "strategy.grid=0.01", "local=sam", out=out, **more)

@@ -20,7 +20,6 @@ from fedsim import LocalSGD, Quadratic
 from fedsim.strategies.fedamd import FedAMD
 
 
-@pytest.mark.oracle
 def test_fedamd_is_that_of_a_second_computation() -> None:
     """First all of eight clients, then three a round, of 1 to 8 sharpness-aware steps each; eta_g 0.7."""
     steps = [3, 1, 8, 5, 2, 7, 4, 6]
@@ -46,7 +45,6 @@ def test_fedamd_is_that_of_a_second_computation() -> None:
     assert np.abs(x).max() > 0.1
 
 
-@pytest.mark.repeats
 def test_an_anchor_measures_its_whole_gradient_in_mini_batches() -> None:
     """Of unequal numbers of examples, and so with last batches of 1 to 7."""
     strategy, problem = FedAMD(LocalSGD(batch_size=7, steps=2)), small()
@@ -66,7 +64,6 @@ def test_fedamd_reaches_the_optimum_with_half_of_the_clients() -> None:
     assert done.events.job.tolist()[:400] == 8 * ["anchor"] + 49 * (4 * ["train"] + 4 * ["anchor"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("probability", "rounds"), [(0.2, 1500), (0.5, 400)])
 def test_fedamd_reaches_the_optimum_with_random_anchors(probability: float, rounds: int) -> None:
     """20 bowls in ten dimensions, 5 a round."""

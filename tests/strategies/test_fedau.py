@@ -146,7 +146,6 @@ MEANS: dict[str, tuple[Any, Floats]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MEANS)
 def test_the_mean_weight_of_a_client_is_what_the_method_promises(name: str) -> None:
     """Over 3,000 rounds; the largest standard error, of the rarest client, is 5.5 %."""
@@ -154,7 +153,6 @@ def test_the_mean_weight_of_a_client_is_what_the_method_promises(name: str) -> N
     np.testing.assert_allclose(mean_weights(make(OneHot(steps=1)), Rates(*RATES), 3000), wanted, atol=0.15)
 
 
-@pytest.mark.slow
 def test_rounds_to_which_nobody_comes_are_counted() -> None:
     """A client by itself, there in three of ten rounds: not to count the others would make its weight 1 in those."""
     alone: dict[str, Any] = {"rounds": 500, "clients": 1}
@@ -162,7 +160,6 @@ def test_rounds_to_which_nobody_comes_are_counted() -> None:
     assert mean_weights(average_participating(OneHot(steps=1)), Rates(0.3), **alone) == pytest.approx(0.3, abs=0.1)
 
 
-@pytest.mark.repeats
 def test_who_drops_out_has_not_taken_part() -> None:
     """All are there, and every other task is lost: one weighs 2 on average."""
     weights = mean_weights(FedAU(OneHot(steps=1)), None, faults=Faults(0.5), rounds=200)
@@ -183,8 +180,6 @@ def averaged_error(strategy: Strategy, rounds: int, rates: Any, dimension: int) 
     return float(((np.mean(models[rounds // 4 :], axis=0) - problem.optimum) ** 2).sum())
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_fedau_ends_at_the_optimum_where_the_mean_of_participants_does_not() -> None:
     """Four bowls in ten dimensions at rates from 0.1 to 0.9, one step a round of rate 0.01, no cutoff."""
     rule = LocalSGD(lr=0.01, steps=1)
@@ -193,9 +188,8 @@ def test_fedau_ends_at_the_optimum_where_the_mean_of_participants_does_not() -> 
     assert averaged_error(FedAU(rule, cutoff=None), 5000, RATES, 10) < participating / 1000
 
 
-@pytest.mark.slow
 def test_fedau_comes_nearer_than_the_mean_of_participants() -> None:
-    """The short form of the slow test above: 8 bowls in four dimensions, rate 0.1, 200 rounds."""
+    """The short form of the test above: 8 bowls in four dimensions, rate 0.1, 200 rounds."""
     rates, rule = (0.1, 0.2, 0.9, 1.0, 0.3, 0.8, 0.15, 0.95), LocalSGD(lr=0.1, steps=1)
     participating = averaged_error(average_participating(rule), 200, rates, 4)
     assert averaged_error(FedAU(rule, cutoff=None), 200, rates, 4) < participating / 20
@@ -271,7 +265,6 @@ def test_everybody_who_is_online_and_idle_is_asked_and_waited_for() -> None:
     assert asked == {0.0: [0, 1], 1.0: [0, 1], 2.0: [0, 1, 2], 3.0: [1, 2], 4.0: [1, 2]}
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("stragglers", ["cancel", "late"])
 def test_a_deadline_leaves_out_who_is_slow_and_fedau_knows(stragglers: str) -> None:
     """Of four clients the slowest never makes it: its weight stays 1, the others' too."""
@@ -284,7 +277,6 @@ def test_a_deadline_leaves_out_who_is_slow_and_fedau_knows(stragglers: str) -> N
     np.testing.assert_allclose(done.model["x"][others], done.summary["version"] / 4, rtol=1e-12)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("method", [FedAU, average_participating, average_all, KnownProbability])
 def test_one_vector_travels_down_and_one_up(method: Any) -> None:
     events = run(method(ONE_STEP), Rates(*RATES)).events
@@ -308,8 +300,6 @@ KNOWN = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", KNOWN)
 def test_each_clients_share_of_time_is_what_its_model_says(name: str) -> None:
     """Over 12,000 s; the largest standard error of these, Markov's, is 0.02."""
@@ -324,7 +314,6 @@ def test_each_clients_share_of_time_is_what_its_model_says(name: str) -> None:
     assert (online / 12_000).mean() == pytest.approx(model.online_share().mean(), abs=0.03)
 
 
-@pytest.mark.repeats
 def test_where_nobody_knows_the_shares_probabilities_must_be_given() -> None:
     assert Charging().online_share() is None
     presence = Scripted((2.5, 0, False))
@@ -336,8 +325,6 @@ def test_where_nobody_knows_the_shares_probabilities_must_be_given() -> None:
     np.testing.assert_allclose(weights.model["x"], [0.5] * 4, rtol=1e-12)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("cohort", [1, 4, 20])
 def test_binomial_cohorts_are_in_the_probabilities(cohort: int) -> None:
     """Cohorts of one are empty four times of ten, and are drawn again; those of 20 are all 8 clients."""

@@ -16,7 +16,6 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentum, FedAvgMomentumVR
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", ["fedavg_m", "fedavg_m_vr"])
 def test_with_beta_one_it_is_fedavg_to_the_bit(name: str) -> None:
     fedavg = run(FedAvg(LOCAL, "uniform"), 20).manifest["model_sha256"]
@@ -24,7 +23,6 @@ def test_with_beta_one_it_is_fedavg_to_the_bit(name: str) -> None:
     assert run(METHODS[name](LOCAL, beta=0.9), 20).manifest["model_sha256"] != fedavg
 
 
-@pytest.mark.oracle
 def test_with_all_clients_fedavg_m_ends_where_fedavg_with_rate_eta_beta_does() -> None:
     """eta = 0.2, beta = 0.3, 5 steps; FedAvg-M-VR ends where FedAvg with rate eta does."""
     problem = Quadratic(4, low=1.0)

@@ -12,7 +12,6 @@ import fedsim
 from fedsim.strategies.fedbuff import FedBuff
 
 
-@pytest.mark.oracle
 def test_without_the_weights_fast_clients_count_for_more() -> None:
     """The control: that the test above can fail."""
     equal = FedBuff(OneHot(steps=1), 2, staleness="constant", concurrency=6)

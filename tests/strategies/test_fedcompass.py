@@ -119,6 +119,7 @@ EXAMPLES = {
 }
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("factor", EXAMPLES)
 def test_events_show_the_papers_example(factor: float) -> None:
     done = run(compass(latest_factor=factor))
@@ -138,7 +139,6 @@ def weights(*staleness: int, sign: int = -1) -> float:
     return sum((1 + each) ** (sign * 0.5) for each in staleness)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("stale_updates", "sign"), [("discount", -1), ("amplify", 1)])
 @pytest.mark.parametrize("weighting", ["uniform", "samples"])
 def test_every_update_has_the_weight_of_its_staleness_and_share(stale_updates: str, sign: int, weighting: str) -> None:
@@ -168,7 +168,6 @@ def test_normalised_updates_count_per_step_times_the_mean_steps_of_their_group()
     np.testing.assert_allclose(by_samples[:3], share * (1 + mean_steps / np.array([100, 40, 28])), rtol=1e-12)
 
 
-@pytest.mark.repeats
 def test_with_equal_steps_normalising_changes_nothing() -> None:
     plain, normalised = (model(run(compass(min_steps=30, max_steps=30, normalise=each))) for each in (False, True))
     np.testing.assert_allclose(normalised, plain, rtol=1e-12)
@@ -185,7 +184,6 @@ def steps_of(make: Callable[[], FedCompass]) -> list[Vector]:
     return list(np.diff(models, axis=0))
 
 
-@pytest.mark.repeats
 def test_with_momentum_the_model_moves_by_all_steps_so_far_each_less_than_the_next() -> None:
     plain = steps_of(compass)
     found = steps_of(lambda: compass(server=fedsim.Momentum(0.6)))
@@ -276,8 +274,6 @@ def test_clients_without_examples_are_not_asked_and_have_no_share() -> None:
     np.testing.assert_allclose(model(done), [1 / 4, 0, 1 / 4, 1 / 4, 1 / 4])
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("factor", "seed"), [(1.0, 0), (1.2, 1)])
 @pytest.mark.parametrize("on_offline", ["finish", "lose", "pause"])
 def test_whatever_happens_no_update_is_lost_or_counted_twice(factor: float, on_offline: str, seed: int) -> None:
@@ -325,7 +321,6 @@ def test_settings_out_of_range_and_steps_from_elsewhere_are_refused() -> None:
 RELEASED = {"first_steps": "max", "staleness_at": "aggregation", "late_updates": "latest"}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [{"normalise": True}, {"server": fedsim.Momentum(0.5)}, RELEASED])
 def test_it_resumes_with_groups_and_buffers_to_the_same_bits(settings: dict[str, Any], tmp_path: Any) -> None:
     def once(**more: Any) -> fedsim.Run:

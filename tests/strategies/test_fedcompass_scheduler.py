@@ -305,7 +305,7 @@ class Exact:
         return members
 
 
-@pytest.mark.repeats_except(1)
+@pytest.mark.oracle
 @pytest.mark.parametrize("factor", ["1", "1.2", "1.5"])
 @pytest.mark.parametrize("bound", [100, 120])
 @pytest.mark.parametrize("seed", [1, 2])

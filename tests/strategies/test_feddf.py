@@ -19,14 +19,12 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("model", [small, Normed])
 def test_without_steps_it_is_fedavg(model):
     runs = [simulate(each, problem(model, server_examples=0.2), 3, cohort=4) for each in (FedDF(steps=0), FedAvg())]
     assert hashes(runs[0]) == hashes(runs[1])
 
 
-@pytest.mark.repeats
 def test_with_one_client_the_first_gradient_is_zero(monkeypatch):
     norms, step = [], torch.optim.Adam.step
 
@@ -72,7 +70,6 @@ def test_one_round_equals_a_plain_loop(models):
             torch.testing.assert_close(got, student.state_dict()[name], atol=2e-5, rtol=0)
 
 
-@pytest.mark.repeats
 def test_an_architecture_without_clients_learns_from_the_others():
     made = fedsim.Classification(DATA, Architectures(THREE[:2], [0]), Iid(), server_examples=0.3)
     metrics = simulate(FedDF(LocalSGD(epochs=5), steps=40, lr=0.03), made, 3).metrics

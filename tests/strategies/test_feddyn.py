@@ -19,7 +19,6 @@ from fedsim import LocalSGD
 from fedsim.strategies.feddyn import FedDyn
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("correction", "rho"), [("all", 0.0), ("all", 0.3), ("sampled", 0.3)])
 def test_feddyn_and_fedspeed_follow_their_papers(correction: str, rho: float) -> None:
     """Three of eight clients a round, alpha = 0.4. FedSpeed has its duals g_i, FedDyn's server has its own sum h."""
@@ -42,7 +41,6 @@ def test_feddyn_and_fedspeed_follow_their_papers(correction: str, rho: float) ->
     assert len(watch.models) == 26
 
 
-@pytest.mark.oracle
 def test_feddyn_reaches_the_optimum_unless_the_server_forgets_the_clients_that_are_absent() -> None:
     """eta = 0.2, 5 steps, alpha = 1; the second rule is that of FedSpeed's paper."""
     local = LocalSGD(lr=0.2, steps=5)

@@ -16,7 +16,6 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedfix import FedFix
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 @pytest.mark.parametrize("period", [1.0, 1.7])
 def test_fedfix_whose_step_is_at_least_the_slowest_time_is_fedavg_to_the_bit(weighting: str, period: float) -> None:
@@ -29,7 +28,6 @@ def test_fedfix_whose_step_is_at_least_the_slowest_time_is_fedavg_to_the_bit(wei
     assert torch.equal(fixed.model["x"], plain.model["x"])
 
 
-@pytest.mark.oracle
 def test_fedfix_with_tiny_steps_is_asynchronous_fedavg() -> None:
     """Times that are whole numbers of steps: nobody waits, and d_i / (sum_j 1 / tau_j Dt) is the other's weight."""
     rule = fedsim.LocalSGD(lr=0.02, steps=1)
@@ -40,7 +38,6 @@ def test_fedfix_with_tiny_steps_is_asynchronous_fedavg() -> None:
     np.testing.assert_allclose(fixed.model["x"], free.model["x"], rtol=1e-9)
 
 
-@pytest.mark.repeats
 def test_a_step_at_which_nobody_waits_costs_nothing() -> None:
     """A million steps of the server, of which those count at which somebody has come."""
     rule = fedsim.LocalSGD(lr=0.02, steps=1)

@@ -73,7 +73,6 @@ def simulate(strategy: FedPE, rounds: int, **more: Any) -> fedsim.Run:
     )
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("method", ["FEDPE", "grassmann", "stiefel"])
 def test_rounds_of_all_clients_are_those_of_the_paper(method: str) -> None:
     made, rho, eta, identity = problem(), 0.5, 0.1, np.eye(K)
@@ -108,7 +107,6 @@ def test_rounds_of_all_clients_are_those_of_the_paper(method: str) -> None:
 LOCAL = LocalSGD(lr=0.1, steps=30, batch_size=None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "cohort", "rounds", "angle"),
     [
@@ -126,8 +124,6 @@ def test_clients_find_the_pooled_pca(strategy: FedPE, cohort: int, rounds: int, 
     assert run.metrics.auc.iloc[-1] > 0.8
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["fedpe", "fedpg"])
 def test_presets_learn_resume_and_send_one_matrix_each_way(name: str, tmp_path: Path) -> None:
     def once(out: Path, **more: Any) -> fedsim.Run:

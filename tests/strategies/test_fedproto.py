@@ -40,7 +40,6 @@ def own_models(strategy, made, rounds, out):
     return run, [load_file(out / f"own_models/{client}.safetensors") for client in range(CLIENTS)]
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("models", [small, THREE])
 def test_without_its_term_clients_train_alone(models, tmp_path):
     ours, kept = own_models(FedProto(proto_weight=0), problem(models), 3, tmp_path / "ours")
@@ -49,7 +48,6 @@ def test_without_its_term_clients_train_alone(models, tmp_path):
     assert ours.metrics.accuracy.iloc[-1] == pytest.approx(alone.metrics.personal_accuracy.iloc[-1])
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_two_rounds_equal_a_plain_loop(weighting, tmp_path):
     made, strategy = problem(THREE), FedProto(LocalSGD(steps=2, batch_size=None), 3.0, weighting=weighting)
@@ -75,7 +73,6 @@ def test_two_rounds_equal_a_plain_loop(weighting, tmp_path):
         torch.testing.assert_close({name: tensors[name] for name in expected}, expected)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("attack", [None, LabelFlip(share=0.5)])
 def test_only_prototypes_of_own_classes_travel(attack):
     run = simulate(FedProto(), problem(THREE), attack=attack)
@@ -86,7 +83,6 @@ def test_only_prototypes_of_own_classes_travel(attack):
     assert list(events.down_bytes) == [0] * CLIENTS + [4 * CLASSES * FEATURES] * CLIENTS
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("method", "same", "other"), [(FedProto, "1", "2"), (Moon, "2", "1")])
 def test_fedproto_takes_its_features_before_the_dropout_and_moon_after_it(method, same, other):
     def dropping():
@@ -137,7 +133,6 @@ class Listener(fedsim.Synchronous):
         return fed.model
 
 
-@pytest.mark.repeats
 def test_clients_with_a_private_body_send_only_what_they_declare():
     made, strategy = problem(private="0.*"), Listener(MeanFeatures(lr=0))
     events = simulate(strategy, made, 1).events.query("outcome == 'applied'")
@@ -193,7 +188,6 @@ ENCODINGS = {
 }
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("private", ["0.*", "head"])
 @pytest.mark.parametrize("kind", ENCODINGS)
 def test_a_sketch_is_rejected_with_private_layers(kind, private):
@@ -201,7 +195,6 @@ def test_a_sketch_is_rejected_with_private_layers(kind, private):
         simulate(Listener(uploading(ENCODINGS[kind], WIDTH)), problem(private=private))
 
 
-@pytest.mark.repeats
 def test_a_sketch_is_rejected_with_private_layers_of_several_architectures():
     strategy = Listener(uploading(ENCODINGS["update"], WIDTH))
     strategy.takes_architectures = True
@@ -209,7 +202,6 @@ def test_a_sketch_is_rejected_with_private_layers_of_several_architectures():
         simulate(strategy, problem([small, small], private="head"))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("compute", "size"),
     [
@@ -231,7 +223,6 @@ def test_an_undeclared_statistic_gets_a_warning_and_the_results_of_a_declared_on
     torch.testing.assert_close(silent.means, declared.means, rtol=0, atol=0)
 
 
-@pytest.mark.repeats
 def test_a_declaration_is_believed_if_it_names_an_upload():
     rule = uploading(lambda ctx, x: x[:, :3], 3, sent_as_statistics=("mean",))
     assert simulate(Listener(rule), problem(private="0.*")).totals["version"] == 2
@@ -239,7 +230,6 @@ def test_a_declaration_is_believed_if_it_names_an_upload():
         simulate(Listener(uploading(lambda ctx, x: x[:, :3], 3, sent_as_statistics="mean")), problem())
 
 
-@pytest.mark.repeats
 def test_a_start_from_a_global_model_says_which_layers_were_not_trained(tmp_path, caplog):
     def warnings_of(file):
         caplog.clear()
@@ -259,7 +249,6 @@ def test_a_start_from_a_global_model_says_which_layers_were_not_trained(tmp_path
     assert warnings_of(tmp_path / "old/model.safetensors")[0].startswith("has no trained weights")
 
 
-@pytest.mark.repeats
 def test_running_statistics_need_weights_to_travel_with():
     with pytest.raises(fedsim.ConfigError, match=r"problem\.buffers=average: the clients of Listener send no weights"):
         simulate(Listener(MeanFeatures()), problem(Normed, private="body"))
@@ -271,7 +260,6 @@ def test_a_model_without_features_is_named():
         simulate(FedProto(), problem([small, lambda: nn.Linear(8, CLASSES)]))
 
 
-@pytest.mark.repeats
 def test_a_strategy_whose_own_rate_is_replaced_gets_a_warning(caplog):
     simulate(FedProto(), problem())
     assert "FedProto.rate" not in caplog.text

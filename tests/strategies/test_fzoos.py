@@ -75,7 +75,6 @@ def test_gradients_of_the_surrogate_and_of_the_features() -> None:
     torch.testing.assert_close(many(points) @ many(points).T, kernel(points, points), rtol=0, atol=0.03)
 
 
-@pytest.mark.slow
 def test_fzoos_needs_fewer_values_than_random_differences() -> None:
     distances, values = [], []
     steps = fedsim.LocalSGD(lr=0.02, steps=5, optimizer=AdamW(weight_decay=0.0))
@@ -98,8 +97,6 @@ def test_with_all_directions_fedzo_is_fedavg() -> None:
         torch.testing.assert_close(found, exact, rtol=0, atol=5 * radius)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [FZooS, FedZO])
 def test_they_send_what_their_file_says_and_resume_to_the_same_bits(
     method: type[fedsim.Strategy], tmp_path: Path

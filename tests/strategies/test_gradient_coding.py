@@ -62,7 +62,6 @@ def bursts(rng: np.random.Generator, n: int, window: int, burst: int, most: int)
     return late
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("method", [MultiplexedCoding, SelectiveRepeat, GradientCoding])
 def test_all_conforming_patterns_can_be_decoded(method: type[GradientCoding]) -> None:
     """The gradient of each part is a unit vector here, so their sum consists of ones."""
@@ -106,7 +105,6 @@ CODES = {
 }
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", CODES)
 def test_models_are_those_of_gradient_descent(name: str) -> None:
     """Also with workers that are slow for several rounds, go offline and drop out."""
@@ -126,7 +124,6 @@ def test_models_are_those_of_gradient_descent(name: str) -> None:
     assert torch.equal(done.model["x"], strategy.models[0])
 
 
-@pytest.mark.repeats
 def test_workers_with_the_same_examples_have_the_same_noise_and_rounds_have_different_noise() -> None:
     problem, models = Quadratic(4, noise=1.0, spread=0.0), []
     for slow_share, rounds in ((0.4, 1), (0.0, 1), (0.0, 2)):

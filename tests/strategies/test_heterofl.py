@@ -182,7 +182,6 @@ def assert_is_the_loop(name: str, change: Any, local: LocalSGD = STEPS, problem:
     torch.testing.assert_close(dict(done.model), plain_loop(start, problem, change, mask))
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("way", ["auto", "torch", "autograd"])
 @pytest.mark.parametrize("name", MODELS)
 def test_rounds_are_those_of_a_plain_loop(name: str, way: str) -> None:
@@ -198,7 +197,6 @@ def test_absent_classes_are_left_out_of_loss_and_mean() -> None:
     assert_is_the_loop("class", two_steps, problem={"partition": ByClass()}, mask=True)
 
 
-@pytest.mark.repeats
 def test_the_error_feedback_of_a_number_waits_until_its_client_holds_it_again() -> None:
     whole = MODELS["chain"]().state_dict()
     errors = [{name: torch.zeros_like(x) for name, x in whole.items()} for _ in range(2)]
@@ -214,7 +212,6 @@ def test_the_error_feedback_of_a_number_waits_until_its_client_holds_it_again() 
     assert_is_the_loop("chain", larger_half, compression=fedsim.TopK(0.4))
 
 
-@pytest.mark.repeats
 def test_the_memory_of_a_kept_optimizer_stays_with_its_numbers() -> None:
     whole, adam = MODELS["chain"]().state_dict(), AdamW(eps=0.01, weight_decay=0)
     memory = [{name: torch.zeros(2, *x.shape) for name, x in whole.items()} | {"t": 0} for _ in range(2)]
@@ -236,7 +233,6 @@ def test_the_memory_of_a_kept_optimizer_stays_with_its_numbers() -> None:
 # ---- laws and counts -----------------------------------------------------------------------------------
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("model", [Mlp(5), Mlp(5, batch_norm=True), Net()], ids=["mlp", "batch norm", "class"])
 @pytest.mark.parametrize("method", [HeteroFL, FedRolex, FederatedDropout])
 def test_with_all_rates_1_it_is_fedavg(method: type[HeteroFL], model: Any) -> None:
@@ -274,7 +270,6 @@ def test_the_cnn_of_the_paper_has_its_numbers_of_parameters() -> None:
     assert [each.size - each.statistics for each in layouts] == [1_556_874, 391_370, 98_922, 25_274, 6_594]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("method", "share", "visits"), [(FedRolex, 7 / 16, [4] * 16), (HeteroFL, 1 / 16, [16] * 4)])
 def test_which_numbers_are_ever_trained(method: type[HeteroFL], share: float, visits: list[int]) -> None:
     counts: list[Tensor] = []
@@ -289,7 +284,6 @@ def test_which_numbers_are_ever_trained(method: type[HeteroFL], share: float, vi
     assert sum(counts).diagonal()[: len(visits)].tolist() == visits
 
 
-@pytest.mark.slow
 def test_the_branches_of_a_residual_block_keep_the_same_channels() -> None:
     small = narrowing(ResNet18Gn(), 1 / 64, side=8)
     assert small.widths == [64] * 3 + [128] * 3 + [256] * 3 + [512] * 3  # a stage, and the inside of its two blocks
@@ -315,7 +309,6 @@ def test_a_residual_class_computes_what_the_whole_one_does_without_the_other_uni
     torch.testing.assert_close(narrow.loaded_module(start[at])(x), problem.loaded_module(masked)(x))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("wiring", "reason"),
     [
@@ -335,10 +328,7 @@ def test_other_classes_get_one_line(wiring: Any, reason: str) -> None:
 # ---- bytes, time and energy ----------------------------------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.parametrize(
-    "compute", [ConstantCompute(), pytest.param(DeviceCompute("slow_phone", overhead=1e-6), marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("compute", [ConstantCompute(), DeviceCompute("slow_phone", overhead=1e-6)])
 @pytest.mark.parametrize("compression", [None, fedsim.TopK(0.1)], ids=["plain", "topk"])
 def test_a_task_costs_what_it_costs_with_the_small_model(compute: Any, compression: Any) -> None:
     def done(strategy: Any, widths: list[int], system: Any) -> fedsim.Run:
@@ -355,7 +345,6 @@ def test_a_task_costs_what_it_costs_with_the_small_model(compute: Any, compressi
     assert narrow.summary["joules"] == pytest.approx(small.summary["joules"])
 
 
-@pytest.mark.slow
 def test_the_work_of_a_convolutional_network_is_that_which_torch_counts() -> None:
     from fedsim.problems.flops.counter import FlopCounter
 
@@ -372,7 +361,6 @@ def test_a_run_builds_each_narrow_model_once(monkeypatch: pytest.MonkeyPatch) ->
     assert len(rates) == len(set(rates)) > 0
 
 
-@pytest.mark.repeats
 def test_slower_clients_get_smaller_rates() -> None:
     def rates(assign: str) -> list[float]:
         strategy = HeteroFL(STEPS, rates=[0.5, 1, 0.5, 0.25], assign=assign)
@@ -393,7 +381,6 @@ OTHERS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", OTHERS, ids=["state", "statistics", "examples", "noise"])
 def test_the_bits_depend_on_no_pool_and_no_resume(words: str, tmp_path: Path) -> None:
     once = partial(run, "federated_dropout", *SMALL, *words.split())
@@ -403,14 +390,11 @@ def test_the_bits_depend_on_no_pool_and_no_resume(words: str, tmp_path: Path) ->
     assert hashes(interrupted(once, tmp_path / "parts", lambda sim: sim.updates >= 8)) == hashes(whole)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_workers_give_the_same_bits(tmp_path: Path) -> None:
     once = partial(run, "fedrolex", *SMALL, "model.dropout=0.2", *OTHERS[0].split())
     assert hashes(once("pool=ray", "pool.workers=1", out=tmp_path / "ray")) == hashes(once(out=tmp_path / "inline"))
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("words", "line"),
     [
@@ -433,7 +417,6 @@ def test_what_cannot_work_is_rejected_before_the_run(words: str, line: str, tmp_
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("layers", "reason"),
     [
@@ -449,7 +432,6 @@ def test_other_modules_get_one_line(layers: list[nn.Module], reason: str) -> Non
         narrowing(nn.Sequential(*layers, nn.Linear(4, 3)), 0.5)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("method", [FedRolex, FederatedDropout])
 def test_without_a_whole_client_the_model_is_evaluated_and_saved_with_its_own_statistics(
     method: type[HeteroFL], tmp_path: Path
@@ -469,7 +451,6 @@ def test_without_a_whole_client_the_model_is_evaluated_and_saved_with_its_own_st
     assert done.metrics["loss"].iloc[-1] == pytest.approx(float(loss))
 
 
-@pytest.mark.repeats
 def test_measured_statistics_depend_on_no_evaluation_or_resume(tmp_path: Path) -> None:
     def narrow(**more: Any) -> fedsim.Run:
         return simulate(FedRolex(STEPS, rates=0.5), problem_of(Mlp(4, batch_norm=True)), 3, **more)
@@ -478,7 +459,6 @@ def test_measured_statistics_depend_on_no_evaluation_or_resume(tmp_path: Path) -
     assert hashes(resumed) == hashes(narrow())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("method", "widest"), [(HeteroFL, 0.5), (HeteroFL, 1), (FedRolex, 1)])
 def test_other_runs_keep_the_statistics_of_their_clients(
     method: type[HeteroFL], widest: float, caplog: pytest.LogCaptureFixture

@@ -29,7 +29,6 @@ def classes(*widths: int, bias: bool = True) -> fedsim.Classification:
     return fedsim.Classification((x, y), nn.Sequential(*layers[1:]).double(), fedsim.data.Iid(), validation=0.0)
 
 
-@pytest.mark.repeats
 def test_scores_are_conserved_from_layer_to_layer_and_iterations_empty_none() -> None:
     problem = classes(4, 100, 100, 2, bias=False)
     problem.prepare(1, Randomness(0))
@@ -94,7 +93,6 @@ def test_rounds_of_hidenseek_are_those_of_its_file() -> None:
     assert sizes.to_numpy().tolist() == [[18 * 8 + 6, 3], [18 * 8, 3]]  # M has 45 bits, the signs 18
 
 
-@pytest.mark.repeats
 def test_signs_teach_a_pruned_network_and_each_client_its_own(tmp_path: Path) -> None:
     untrained: list[float] = []
 

@@ -46,7 +46,6 @@ def run(strategy, rounds, edges=None, problem=None, clients=4, cohort=None, **mo
     )  # fmt: skip
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
 def test_one_edge_round_is_fedavg(weighting):
     local = fedsim.LocalSGD(steps=3)
@@ -65,7 +64,6 @@ def test_one_edge_is_fedavg_with_more_rounds_also_with_client_state():
     assert not torch.allclose(edge, model(FedAvg, 12, keep=False))
 
 
-@pytest.mark.repeats
 def test_a_buffer_for_all_edges_of_equal_speeds_is_the_synchronous_cloud():
     clouds = HierFAVG(ONE_STEP), HierFAVG(ONE_STEP, cloud="buffered", buffer_size=2)
     waits, buffers = (run(each, 4, Edges(by=[0, 1, 1, 1]), Parabolas(1), compute=ConstantCompute()) for each in clouds)
@@ -86,7 +84,6 @@ def test_a_buffered_cloud_discounts_a_stale_edge():
     assert done.model["x"].item() == pytest.approx(x)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(
     ("k1", "k2", "point"), [(2, 3, 2.4717236810), (1, 1, 2.7619047619), (2, 1, 2.6666666667), (6, 1, 2.4044024750)]
 )
@@ -101,7 +98,6 @@ def timed(strategy=None, rounds=2, **more):
     return run(strategy or HierFAVG(ONE_STEP, 3), rounds, edges, fedsim.ScheduleOnly(MEGABYTE), **more)
 
 
-@pytest.mark.repeats
 def test_a_round_takes_two_backhauls_and_the_slowest_edge():
     done = timed()
     assert server_versions(done).tolist() == pytest.approx([9.36, 18.72])
@@ -120,7 +116,6 @@ def test_only_the_edges_use_the_link_and_the_time_of_the_server():
     assert done.totals["time"] == pytest.approx(2 * (2.1 + 9 + 1.1 + 0.25) + 0.5)
 
 
-@pytest.mark.repeats
 def test_edges_use_no_energy_of_clients():
     joules = [
         run(strategy, rounds, Edges(2), costs=Energy(5, wake=False), compute=ConstantCompute()).totals["joules"]
@@ -138,7 +133,6 @@ def test_the_codec_acts_on_both_hops():
     assert set(sent) == set(done.events.up_bytes) != set(done.events.down_bytes)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("cloud", ["synchronous", "buffered"])
 def test_an_edge_whose_clients_are_away_delays_nothing_and_joins_later(cloud):
     absence = Scripted((1.5, 0, False), (1.5, 1, False), (5, 2, True), absent=(2, 3))
@@ -208,8 +202,6 @@ MOMENTS = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("cloud", ["buffered", "synchronous"])
 def test_a_resumed_run_has_the_same_bits(cloud, moment, tmp_path):
@@ -220,10 +212,9 @@ def test_a_resumed_run_has_the_same_bits(cloud, moment, tmp_path):
     assert resumed.metrics.equals(whole.metrics)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "pool",
-    [lambda: InlinePool(group=1), pytest.param(lambda: RayPool(workers=2), marks=[pytest.mark.slow, pytest.mark.long])],
+    [lambda: InlinePool(group=1), lambda: RayPool(workers=2)],
 )
 def test_the_pool_changes_no_bit(pool):
     assert hashes(lively("buffered", pool=pool())) == hashes(lively("buffered"))

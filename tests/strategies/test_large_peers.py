@@ -70,7 +70,6 @@ RUNS: dict[str, Callable[..., fedsim.Run]] = {
 }
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", RUNS)
 def test_saving_memory_changes_no_bit(name: str, enlarge: Callable[[], None]) -> None:
     expected = outcome(RUNS[name]())
@@ -78,8 +77,6 @@ def test_saving_memory_changes_no_bit(name: str, enlarge: Callable[[], None]) ->
     assert outcome(RUNS[name]()) == expected
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["ring", "unreliable", "compressed", "dpsgd"])
 @pytest.mark.parametrize("mixing", [False, True])
 def test_a_resume_within_a_round_changes_no_bit(
@@ -94,7 +91,6 @@ def test_a_resume_within_a_round_changes_no_bit(
     assert outcome(interrupted(RUNS[name], tmp_path / "run", is_due)) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_changes_no_bit(enlarge: Callable[[], None]) -> None:
     from fedsim.pool.ray import RayPool
@@ -142,7 +138,6 @@ class OwnMetrics(DFedAvg):
         return {"norms": sum(float(reply["model"].norm()) for reply in self.replies)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "more", "vectors"),
     [
@@ -163,11 +158,9 @@ def test_vectors_per_peer(
     assert vectors <= memory.peak / (30 * 16_000 * 4) < vectors + 0.5
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("overwrites", [False, True])
 @pytest.mark.parametrize("compression", [None, TopK(share=0.1)])
 @pytest.mark.parametrize("method", [DFedAvg, DPSGD, OwnMetrics])
-@pytest.mark.sample(2)
 def test_the_estimate_counts_the_vectors_that_peers_have(
     method: Any, compression: Any, overwrites: bool, enlarge: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,8 +220,6 @@ def assigned() -> DFedAvg:
     return strategy
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("make", [KeepsTrained, Behind, ChangesModelsInTraining, OwnMetrics, lambda _: assigned()])
 def test_a_subclass_may_keep_and_change_its_tensors(make: Any, enlarge: Callable[[], None]) -> None:
     expected = outcome(simulate(make(LOCAL)))
@@ -266,7 +257,6 @@ def partial_run(name, mix_online_only=True, **more):
     return simulate(strategy, system=system, eval_seconds=0.3, stop=fedsim.Stop(rounds=5), **own, **more)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", PARTIAL)
 def test_skipping_offline_peers_changes_only_the_rounding(name, enlarge):
     whole, skipping = partial_run(name, False), partial_run(name)
@@ -278,7 +268,6 @@ def test_skipping_offline_peers_changes_only_the_rounding(name, enlarge):
     assert outcome(partial_run(name)) == outcome(skipping)
 
 
-@pytest.mark.repeats
 def test_skipping_changes_no_bit_if_all_peers_are_online(enlarge):
     enlarge()
     assert outcome(simulate(DFedAvg(LOCAL, gossip=3, mix_online_only=True))) == outcome(RUNS["ring"]())
@@ -286,7 +275,6 @@ def test_skipping_changes_no_bit_if_all_peers_are_online(enlarge):
     assert outcome(compressed) == outcome(RUNS["compressed"]())
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("mixing", [False, True])
 def test_a_round_that_skips_offline_peers_resumes(mixing, enlarge, tmp_path):
     def is_due(sim):
@@ -297,7 +285,6 @@ def test_a_round_that_skips_offline_peers_resumes(mixing, enlarge, tmp_path):
     assert outcome(interrupted(lambda **more: partial_run("full", **more), tmp_path / "run", is_due)) == expected
 
 
-@pytest.mark.repeats
 def test_offline_peers_are_not_copied(enlarge):
     enlarge()
     system, estimates = fedsim.System(availability=Bernoulli(0.1, slot="round")), []

@@ -106,7 +106,6 @@ class Adapted(nn.Module):
         return self.layer(x) + self.s * x @ self.a.T @ self.b.T
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "exact"])
 def test_local_steps_are_those_of_adapters_in_a_module(merge: str) -> None:
     local = fedsim.LocalSGD(lr=0.01, batch_size=None, steps=4, clip=0.5, optimizer=AdamW(weight_decay=0.1))
@@ -130,7 +129,6 @@ def test_local_steps_are_those_of_adapters_in_a_module(merge: str) -> None:
         assert (done.model[f"{at}.weight"] - module[at].layer.weight).abs().max() > 1e-3
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", MERGES)
 def test_adapters_travel_as_the_table_says(name: str) -> None:
     clients, s, r = 6, 3, 2
@@ -153,10 +151,7 @@ def test_adapters_travel_as_the_table_says(name: str) -> None:
         assert task.down_bytes == 4 * (down + np.minimum(missed * factors * n, layers.prod(1)).sum())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["fedex_lora", *(pytest.param(each, marks=pytest.mark.slow) for each in ("fedit", "ffa_lora", "flora"))]
-)
+@pytest.mark.parametrize("name", ["fedex_lora", "fedit", "ffa_lora", "flora"])
 def test_adapters_learn_with_other_rules_and_resume_to_the_same_bits(name: str, tmp_path: Any) -> None:
     small = ["model.hidden=16", "clients=8", "cohort=4", "rounds=12", "eval_every=12", "local.steps=10", "local=sam"]
     more = ["optimizer=adamw", "local.lr=0.01", "local.keep_model=true", "round.partial_work=0.2"]
@@ -169,7 +164,6 @@ def test_adapters_learn_with_other_rules_and_resume_to_the_same_bits(name: str, 
     assert hashes(interrupted(once, tmp_path / "parts", lambda sim: sim.round == 6)) == hashes(done)
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "line"),
     [

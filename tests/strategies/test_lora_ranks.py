@@ -146,7 +146,6 @@ def trained(made: Any, client: int, base: list[Tensor], factors: list[Any], s: f
     return [(b.detach(), a.detach()) for b, a in factors]
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("merge", ["naive", "exact", "svd"])
 def test_rounds_are_those_of_a_plain_loop(merge: str) -> None:
     done, strategy, made = simulated(merge, 3, ranks=[1, 2, 3])
@@ -171,13 +170,11 @@ def test_rounds_are_those_of_a_plain_loop(merge: str) -> None:
         assert (done.model[f"{at}.weight"] - made.model[at].weight).abs().max() > 1e-3
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("merge", MERGES)
 def test_equal_ranks_are_one_rank(merge: str) -> None:
     assert hashes(simulated(merge, 2, ranks=[2, 2])[0]) == hashes(simulated(merge, 2, rank=2)[0])
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("merge", MERGES)
 def test_bytes_follow_the_rank_of_the_client(merge: str) -> None:
     done, strategy, _ = simulated(merge, 5, clients=6, cohort=2, ranks=[1, 2])
@@ -198,7 +195,6 @@ def test_bytes_follow_the_rank_of_the_client(merge: str) -> None:
 SMALL = ["data=digits", "model.hidden=16", "partition=iid", "clients=6", "local.steps=5"]
 
 
-@pytest.mark.repeats
 def test_faster_devices_get_larger_ranks(tmp_path: Path) -> None:
     done = run("hlora", *SMALL, "strategy.ranks=[8,2,4]", "cohort=6", "rounds=1", "compute=lognormal", out=tmp_path)
     tasks = done.events[done.events.outcome == "applied"].set_index("client")
@@ -218,7 +214,6 @@ def lively(name: str, *more: str, **arguments: Any) -> fedsim.Run:
     return run(name, *SMALL, *settings, "round.partial_work=0.2", "faults=dropout", *more, **arguments)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["hlora", "flora", "fedit", "fedex_lora"])
 def test_unlike_ranks_learn_and_resume_to_the_same_bits(name: str, tmp_path: Path) -> None:
     done = lively(name, out=tmp_path / "whole")
@@ -226,14 +221,11 @@ def test_unlike_ranks_learn_and_resume_to_the_same_bits(name: str, tmp_path: Pat
     assert hashes(interrupted(partial(lively, name), tmp_path / "parts", lambda sim: sim.round == 3)) == hashes(done)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_unlike_ranks_have_the_same_bits_on_ray(tmp_path: Path) -> None:
     on_ray = lively("hlora", "pool=ray", "pool.workers=2", out=tmp_path / "ray")
     assert hashes(on_ray) == hashes(lively("hlora", out=tmp_path / "inline"))
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "settings", "line"),
     [

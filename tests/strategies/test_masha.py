@@ -21,7 +21,6 @@ def test_without_compression_it_is_the_extragradient_method() -> None:
     np.testing.assert_allclose(torch.cat([run.model["x"], run.model["y"]]).numpy(), z, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("method", [Masha1, Masha2])
 def test_it_reaches_the_saddle_point_with_a_fifth_of_the_numbers(method: type[Masha1]) -> None:
     run = simulate(method(gamma=0.15), Bilinear(dimension=10), 500, clients=5)

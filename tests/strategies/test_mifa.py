@@ -24,7 +24,6 @@ from fedsim.strategies.mifa import MIFA, FedVARP
 SAMPLED = fedsim.Round(sampling="fixed")
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", ["mifa", "mifa, wait", "fedvarp"])
 def test_mifa_and_fedvarp_average_a_table_of_the_latest_updates(name: str) -> None:
     """Three of eight clients a round, with decaying rates; the table's rows are summed anew in every round."""
@@ -48,7 +47,6 @@ def test_mifa_and_fedvarp_average_a_table_of_the_latest_updates(name: str) -> No
     assert len(seen) == 8
 
 
-@pytest.mark.oracle
 def test_mifa_and_fedvarp_with_a_quarter_of_the_clients_end_where_fedavg_does_with_all() -> None:
     """eta = 0.2, 5 steps, eta_g = 0.3. FedAvg with the same clients does not settle."""
     settings = {"local": LocalSGD(lr=0.2, steps=5), "weighting": "uniform", "server_lr": 0.3, "round": SAMPLED}

@@ -49,7 +49,6 @@ class Copies(OneByte):
         return super().gradient(fed, sent)
 
 
-@pytest.mark.repeats
 def test_copies_of_the_model_stay_equal_with_a_byte_per_direction(tmp_path: Path) -> None:
     clients, tried, rounds, problem = 3, 5, 8, fedsim.Quadratic(dimension=6)
     strategies: list[Copies] = []
@@ -84,8 +83,6 @@ def test_one_byte_rejects_a_batch_size_without_effect(tmp_path: Path) -> None:
         run_strategy("one_byte", "problem=quadratic", "clients=2", "strategy.batch_size=3", out=tmp_path / "run")
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_one_byte_learns_pictures(tmp_path: Path) -> None:
     small = ["model=logistic", "clients=5", "rounds=20", "eval_every=20", "strategy.lr=0.03"]
     assert run_strategy("one_byte", *small, out=tmp_path / "run").metrics.accuracy.iloc[-1] > 0.5

@@ -59,7 +59,6 @@ def public_methods(kind):
     return [name for name in new if not name.startswith("_")]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("kind", SETTINGS, ids=lambda kind: kind.__name__)
 def test_each_public_method_can_be_pasted(kind):
     assert public_methods(kind)

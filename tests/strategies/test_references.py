@@ -67,7 +67,6 @@ def assert_is_saved(module: nn.Module, file: Path) -> None:
             torch.testing.assert_close(saved[name], tensor, rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("batch_norm", [False, True])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_centralized_is_a_plain_loop_over_all_training_examples(
@@ -85,7 +84,6 @@ def test_centralized_is_a_plain_loop_over_all_training_examples(
     assert is_reference(done.config)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(("optimizer", "batch_norm"), [*((name, False) for name in OPTIMIZERS), ("momentum", True)])
 def test_local_is_each_client_alone(optimizer: str, batch_norm: bool, tmp_path: Path) -> None:
     problem, module = small_problem(batch_norm)
@@ -108,7 +106,6 @@ def test_local_is_each_client_alone(optimizer: str, batch_norm: bool, tmp_path: 
     assert is_reference(done.config)
 
 
-@pytest.mark.repeats
 def test_private_layers_do_not_change_local_training() -> None:
     results = []
     for settings in ({"private": "head"}, {}):
@@ -136,7 +133,6 @@ def test_centralized_mixes_the_clients_of_such_a_problem_in_a_batch() -> None:
     torch.testing.assert_close(problem.layout.join(done.model), x)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["centralized", "local"])
 def test_devices_do_not_change_a_reference(name: str, tmp_path: Path) -> None:
     unreliable = ["availability=markov", "availability.online_time=1", "faults=dropout", "compute=uniform"]
@@ -144,7 +140,6 @@ def test_devices_do_not_change_a_reference(name: str, tmp_path: Path) -> None:
     assert plain.metrics.loss.tolist() == other.metrics.loss.tolist()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -160,7 +155,6 @@ def test_settings_of_a_federation_are_rejected(settings: str, message: str, tmp_
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_trains_the_pooled_examples_to_the_same_bits(tmp_path: Path) -> None:
     settings = ["centralized", *DIGITS, "local.momentum=0.5"]

@@ -83,7 +83,6 @@ def asked(run: fedsim.Run) -> list[list[int]]:
 # ---- ADMM --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("rho", [0.1, 1.0])
 def test_with_everybody_and_without_noise_it_is_admm_with_duals(rho: float) -> None:
     b = normal_equations()[1]
@@ -159,7 +158,6 @@ def test_with_few_asked_and_noise_on_the_links_it_is_the_protocol() -> None:
     np.testing.assert_allclose(run.model["x"], z, rtol=0, atol=1e-10)
 
 
-@pytest.mark.repeats
 def test_continual_updates_are_their_protocol() -> None:
     rho, up, down = 0.5, 0.3, 0.2
     run = simulate(RERCECLU(rho=rho, selected=3, solver="exact", uplink_noise=up, downlink_noise=down), 12)
@@ -204,7 +202,6 @@ def test_every_consensus_is_a_fixed_point(kind: Any) -> None:
             torch.testing.assert_close(done.state["x"], point, rtol=0, atol=1e-14)
 
 
-@pytest.mark.oracle
 def test_many_steps_are_the_exact_solver() -> None:
     # With rho = 1 the curvature is between 1 and 1 / 0.08: 400 steps leave at most (1 - 0.08)^400 = 3e-15 of the way.
     assert np.linalg.eigvalsh(normal_equations()[0]).max() + 1 < 1 / 0.08
@@ -217,7 +214,6 @@ def test_many_steps_are_the_exact_solver() -> None:
         torch.testing.assert_close(near, exact, rtol=0, atol=1e-10)
 
 
-@pytest.mark.oracle
 def test_what_inexact_steps_leave_over_is_made_good() -> None:
     """sum_k v_k = rho K (z^n - z^{n-1}) whatever the steps do, so that where z rests the gradients sum to zero."""
     rho, gaps = 0.7, []
@@ -234,7 +230,6 @@ def test_what_inexact_steps_leave_over_is_made_good() -> None:
     np.testing.assert_allclose(done.model["x"], normal_equations()[2], rtol=0, atol=1e-8)
 
 
-@pytest.mark.oracle
 def test_a_start_that_is_not_zero_shifts_everything() -> None:
     class Shifted(Quadratic):
         def initial(self) -> torch.Tensor:
@@ -251,7 +246,6 @@ def test_a_start_that_is_not_zero_shifts_everything() -> None:
 # ---- noise and sampling ------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_noise_walks_along_the_consensus_and_few_clients_leave_a_floor() -> None:
     def course(cohort: int, noise: float, steps: int) -> list[float]:
         found: list[float] = []
@@ -276,7 +270,6 @@ def test_noise_walks_along_the_consensus_and_few_clients_leave_a_floor() -> None
     assert abs(np.mean(few[-50:]) - np.mean(few[-100:-50])) < 3
 
 
-@pytest.mark.slow
 def test_the_experiment_of_its_authors_ends_near_their_figure() -> None:
     """Theirs is -17.7 dB in the mean of 100 runs; with rho = 1 the same data end at -8 dB."""
 
@@ -295,7 +288,6 @@ def test_the_experiment_of_its_authors_ends_near_their_figure() -> None:
 # ---- traffic, mistakes -------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 def test_one_vector_each_way_for_those_who_are_asked_and_nothing_for_the_others() -> None:
     vector = D * 8
     for strategy, cohort, first in ((RERCE(), 3, 3), (RERCECLU(selected=3), K, K)):

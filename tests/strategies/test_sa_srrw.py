@@ -63,8 +63,6 @@ def test_a_model_walks_as_in_a_plain_loop() -> None:
     assert run.summary["up_bytes"] == moves * (5 + nodes) * 8
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_model_that_avoids_visited_clients_is_nearer_to_the_optimum() -> None:
     """The squared distance falls with alpha, and most if steps shrink faster than the weights of visits."""
 

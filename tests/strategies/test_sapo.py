@@ -122,7 +122,6 @@ def test_the_gradient_of_the_questions_is_that_of_their_losses() -> None:
 SMALL = ["problem=questions", "clients=4", "rounds=6", "eval_every=6", "local.lr=1", "strategy.handicap=0"]
 
 
-@pytest.mark.repeats
 def test_it_resumes_to_the_same_bits_while_peers_come_and_go(tmp_path: Path) -> None:
     lively = ["availability=markov", "availability.online_time=2", "availability.offline_time=1", "faults=dropout"]
 
@@ -134,7 +133,6 @@ def test_it_resumes_to_the_same_bits_while_peers_come_and_go(tmp_path: Path) -> 
     assert hashes(interrupted(once, tmp_path / "parts", lambda sim: sim.round == 3)) == hashes(whole)
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(
     ("setting", "line"),
     [
@@ -161,7 +159,6 @@ def test_what_would_have_no_effect_is_rejected(setting: str, line: str, tmp_path
     assert str(caught.value) == line
 
 
-@pytest.mark.slow
 def test_peers_need_the_answers_of_others() -> None:
     """Alone, they only learn the quarter of the questions that they are good at."""
     rewards = []

@@ -19,7 +19,6 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("option", ["I", "II"])
 def test_a_client_by_itself_has_nothing_to_correct(option: str) -> None:
     """c_i = c, so SCAFFOLD is gradient descent."""
@@ -27,7 +26,6 @@ def test_a_client_by_itself_has_nothing_to_correct(option: str) -> None:
     np.testing.assert_allclose(alone.model["x"], run(FedAvg(LOCAL), 20, clients=1, cohort=1).model["x"], rtol=1e-12)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("extra", [{}, {"momentum": 0.6}, {"clip": 0.5}, {"weight_decay": 0.3}, {"prox": 0.4}])
 def test_option_two_is_the_mean_gradient_whatever_else_the_steps_do(extra: dict[str, float]) -> None:
     """One client; its gradients by hand along the steps that torch's own optimizer would take."""

@@ -94,7 +94,6 @@ def learn(strategy: fedsim.Strategy, rounds: int, clients: int = CLIENTS, **more
     return fedsim.simulate(strategy, made, stop=Stop(rounds=rounds), clients=clients, **more)
 
 
-@pytest.mark.repeats
 def test_one_client_descends_to_a_stationary_point_of_its_likelihood() -> None:
     done = learn(SlimKL(rho=1e-3, steps=4), 10, clients=1)
     assert (np.diff(done.metrics.loss) <= 1e-13).all()
@@ -105,7 +104,6 @@ def test_one_client_descends_to_a_stationary_point_of_its_likelihood() -> None:
     assert done.metrics.mse.iloc[-1] < 0.3 * done.metrics.mse.iloc[0]
 
 
-@pytest.mark.repeats
 def test_the_first_step_minimises_the_bound_over_each_block() -> None:
     rho, blocks, sent = 0.7, 4, {}
     done = learn(SlimKL(rho, 1, blocks), 1, observer=lambda sim: sent.update(sim.client_states("model")))
@@ -163,7 +161,6 @@ def test_exact_exchange_is_admm_and_finds_the_minimum_of_the_sum() -> None:
     np.testing.assert_allclose(theta, np.maximum(made.optimum, 0), rtol=0, atol=1e-12)
 
 
-@pytest.mark.repeats
 def test_both_ends_compute_the_same_duals_and_all_that_is_sent_is_on_the_grid() -> None:
     grid, rounds = 0.02, 8
 
@@ -186,7 +183,6 @@ def test_both_ends_compute_the_same_duals_and_all_that_is_sent_is_on_the_grid() 
     assert set(applied[["down_bytes", "up_bytes"]].to_numpy().flat) == {10 * 2}
 
 
-@pytest.mark.oracle
 def test_the_error_is_of_the_order_of_the_grid() -> None:
     def error(grid: float) -> float:
         models: list[torch.Tensor] = []
@@ -200,7 +196,6 @@ def test_the_error_is_of_the_order_of_the_grid() -> None:
     assert 5 < coarse / fine < 20
 
 
-@pytest.mark.repeats
 def test_the_preset_learns_and_resumes(tmp_path: Path) -> None:
     def once(out: Path, **more: Any) -> fedsim.Run:
         small = ["problem.frequencies=13", "clients=3", "partition=natural", "strategy.steps=1", "rounds=4"]

@@ -22,7 +22,6 @@ def test_without_noise_it_is_gradient_descent() -> None:
     np.testing.assert_allclose(run.model["x"].numpy(), x, rtol=0, atol=1e-12)
 
 
-@pytest.mark.repeats
 def test_its_guarantee_is_that_of_all_its_rounds() -> None:
     run = simulate(SpiderBoost(noise=5.0), Quadratic(dimension=5), 50)
     assert run.metrics.epsilon.iloc[-1] == pytest.approx(epsilon(50, 5.0 / 2, 1e-5))

@@ -28,7 +28,6 @@ class Similar(Quadratic):
         self.curvature = np.geomspace(self.mu, 1, 6) + np.where(even, 1.0, -1.0)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("method", [SVRS, AccSVRS])
 def test_every_exchange_of_svrs_is_that_of_the_paper(method: type[SVRS]) -> None:
     """Its server steps in closed form, its vectors counted; the clients come from the records of the run."""
@@ -56,8 +55,6 @@ def test_every_exchange_of_svrs_is_that_of_the_paper(method: type[SVRS]) -> None
     assert run.metrics.distance.iloc[-1] < run.metrics.distance.iloc[0] / 10
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_exchanges_of_svrs_grow_with_the_condition_and_of_accsvrs_with_its_root() -> None:
     """Until the squared distance is 1e-5 of the first."""
 
@@ -76,7 +73,6 @@ def test_exchanges_of_svrs_grow_with_the_condition_and_of_accsvrs_with_its_root(
     assert accelerated[1] < plain[1] / 2
 
 
-@pytest.mark.repeats
 def test_svrs_waits_for_clients_that_are_offline_or_drop_out(tmp_path: Path) -> None:
     devices = ["availability=markov", "faults=dropout", "faults.dropout=0.2"]
     done = run("svrs", "problem=quadratic", "clients=5", "rounds=25", *devices, out=tmp_path / "run")

@@ -38,7 +38,6 @@ def test_other_messages_stay_as_they_are(text):
     assert with_python_forms(text, OF_COMPARE) == text
 
 
-@pytest.mark.slow
 def test_the_argument_overwrite_keeps_the_runs_and_says_how_to_repeat_them(monkeypatch, capsys):
     def made(*overrides):
         (run,) = fedsim.compare(STUDY, "hydra/launcher=basic", *overrides, out="out", overwrite=True).groups["M"]

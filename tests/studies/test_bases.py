@@ -132,7 +132,6 @@ def test_only_the_settings_of_left_out_methods_may_be_unused():
         planned(without, **{"strategy.buffer_size": 3})
 
 
-@pytest.mark.slow
 def test_a_part_that_is_replaced_within_a_chain_takes_its_settings_along():
     first = TUNED | {"settings": SMALL | {"schedule": "step", "schedule.every": 1}}
     second = {"base": first, "settings": {"schedule": "cosine"}, "methods": {"Buff": {"strategy": "fedprox"}}}
@@ -156,8 +155,6 @@ def test_the_code_of_a_base_needs_trust(method, monkeypatch):
     assert not Path("imported").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_an_ablation_has_the_tuned_runs_and_its_files_need_no_base():
     Path("src").mkdir()
     Path("src/ablated.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Ours(FedAvg): pass")
@@ -191,7 +188,6 @@ def test_a_new_vary_warns_if_the_old_setting_gets_its_default(more, warns):
     assert any(line.startswith("problem.dimension: the base varies it") for line in plan.printed) == warns
 
 
-@pytest.mark.slow
 def test_an_ablation_adds_labels_and_inherits_the_others_without_a_warning(capsys):
     base = MAIN | {"figure": {"labels": {"strategy.buffer_size": "Buffer", "distance": "Error", "gap": "Error"}}}
     own = {"vary": {"local.steps": [1, 2]}, "methods": {"Buff": None}, "figure": {"labels": {"local.steps": "Effort"}}}

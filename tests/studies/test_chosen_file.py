@@ -48,7 +48,6 @@ def test_a_class_of_a_file_is_named_with_its_folder(ours):
     assert (imports, missing) == ({"classes": {"strategy": ["chosen_method.Ours"]}, "python_path": ["src"]}, [])
 
 
-@pytest.mark.slow
 def test_the_file_of_a_script_finds_the_runs_of_the_script(ours):
     methods = {"Ours": {"strategy": ours, "grid": {"strategy.share": [0.5, 1.5]}}}
     (run,) = fedsim.compare(STUDY | {"methods": methods}, out="out", jobs=1).groups["Ours"]
@@ -80,7 +79,6 @@ def test_the_first_lines_name_what_is_in_no_file():
     assert "Loser" not in text
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("owner", ["settings", "method", "scenario"])
 def test_a_setting_stays_only_where_the_chosen_values_use_it(owner):
     def factor(where):

@@ -39,7 +39,6 @@ def stand_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (folder / name).write_bytes(pickle.dumps(batch, protocol=2))
 
 
-@pytest.mark.slow
 def test_the_study_allows_all_methods_the_same_clients(capsys, caplog) -> None:
     plan = Plan(read_study({"base": "cifar10"}, {}), [], True, False)
     assert len(plan.methods) == 7
@@ -47,8 +46,6 @@ def test_the_study_allows_all_methods_the_same_clients(capsys, caplog) -> None:
     check_quiet("cifar10", capsys.readouterr().err, caplog)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_all_methods_train_the_resnet() -> None:
     settings = {"clients": 3, "availability.p": 0.6, "local.steps": 1, "local.batch_size": 2}
     methods = {"FedCompass": {"strategy.min_steps": 1, "strategy.max_steps": 2, "strategy.server_lr": 1}}
@@ -66,8 +63,6 @@ BRIEF = ["clients=30", "rounds=4", "local.steps=1", "local.batch_size=2"]
 OTHERS = dict.fromkeys(("FedAU", "SCAFFOLD-M", "FedADMM", "AFA-CD", "FedCompass"))
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_guide_lets_all_peers_train_and_the_report_follows() -> None:
     (block,) = [each for each in manual.blocks("docs/how-to/cifar10.md") if each.file == "cifar10_peers.yaml"]
     peers = yaml.safe_load(block.text)
@@ -82,7 +77,6 @@ def test_the_guide_lets_all_peers_train_and_the_report_follows() -> None:
     assert len(list(Path("study/final").glob("*_seed0_*"))) == 8
 
 
-@pytest.mark.slow
 def test_the_lenet_study_tunes_each_method_around_its_value_in_cifar10(capsys, caplog) -> None:
     waiting = fedsim.compare("cifar10_lenet", "clients=30", dry_run=True).runs
     assert len(waiting) == 7 * 3
@@ -93,7 +87,6 @@ def test_the_lenet_study_tunes_each_method_around_its_value_in_cifar10(capsys, c
         assert {**untuned.settings, **before.settings}[key] in values
 
 
-@pytest.mark.slow
 def test_the_lenet_study_is_a_base_although_it_has_one() -> None:
     study = {"base": "cifar10_lenet", "methods": OTHERS | {"FedProx": {"like": "FedAvg", "local.prox": 0.1}}}
     assert len(fedsim.compare(study, "clients=30", out="study", dry_run=True).runs) == 3 * 3
@@ -140,8 +133,6 @@ with contextlib.suppress(Interrupted):
 """
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_stopped_study_of_0_6_goes_on_as_it_began(monkeypatch: pytest.MonkeyPatch) -> None:
     unpack(RELEASES / "0.6.0" / CODE, Path("release"))
     Path("small_resnet.py").write_text(SMALL_NET)

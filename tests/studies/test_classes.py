@@ -67,8 +67,6 @@ def test_what_cannot_be_sent_or_named_is_rejected(tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
     def study(cell):
         methods = {
@@ -89,8 +87,6 @@ def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
     assert study(CELL.replace("0.5", "0.6")).manifest["model_sha256"] != alone.manifest["model_sha256"]
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)  # as on macOS
     methods = {"Mine": {"strategy": defined(), "local": defined(name="Rule")}}
@@ -103,7 +99,6 @@ def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(t
             assert run.manifest[key] == alone.manifest[key]
 
 
-@pytest.mark.slow
 def test_members_get_the_default_dtype_and_report_values_that_they_lack(tmp_path, monkeypatch, capfd):
     (tmp_path / "tuned_values.py").write_text("class Of:\n    shift = 0.5\n")
     monkeypatch.syspath_prepend(tmp_path)

@@ -102,7 +102,6 @@ def test_a_study_continues_repeats_and_takes_back_what_its_dry_run_has_said():
     assert foreseen_and_made(STUDY)[0] == {"reuse: complete": 2}
 
 
-@pytest.mark.slow
 def test_the_stages_do_not_load_the_data_again():
     study = STUDY | {"seeds": [0, 1, 2], "methods": {"Plain": {"grid": {"local.lr": [0.01, 0.1]}}}}
 
@@ -116,15 +115,12 @@ def test_the_stages_do_not_load_the_data_again():
     assert loads_and_actions() == (loads, [*["reuse"] * 4, "continue"])
 
 
-@pytest.mark.slow
 def test_a_larger_budget_and_overwrite():
     made_by(STUDY, "checkpoint.keep_final=true")
     assert foreseen_and_made(STUDY, "rounds=6")[0] == {"continue: larger budget": 2}
     assert foreseen_and_made(STUDY, "overwrite=true")[0] == {"repeat: overwrite=true": 2}
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_counts_that_depend_on_the_tuning_are_bounds():
     def tuned(rates, **tuning):
         return STUDY | {"methods": {"Ours": OURS | {"grid": {"local.lr": rates}}}, "tuning": tuning}
@@ -141,7 +137,6 @@ def test_counts_that_depend_on_the_tuning_are_bounds():
     assert set(foreseen_and_made(pruning)[0]) == {"reuse: complete", "reuse: pruned"}
 
 
-@pytest.mark.slow
 def test_runs_that_may_be_pruned_count_only_in_the_upper_bound(capsys):
     methods = {"Plain": {"grid": {"local.lr": [0.001, 0.002, 0.003, 0.004, 0.005]}}}
     study = STUDY | {"methods": methods, "budget": {"rounds": 12}, "tuning": {"prune": True}}
@@ -152,20 +147,17 @@ def test_runs_that_may_be_pruned_count_only_in_the_upper_bound(capsys):
     assert " ".join(capsys.readouterr().out.split()).count("Plain tuning 0 0 1 0 2-4") == 2
 
 
-@pytest.mark.slow
 def test_cases_that_share_a_tuning_count_its_final_runs_once():
     methods = {"Plain": {"grid": {"local.lr": [0.01, 0.1]}}, "FedBuff": {"strategy": "fedbuff"}}
     assert foreseen_and_made(STUDY | {"methods": methods, "vary": {"strategy.buffer_size": [1, 2]}})[1] == (1, 1)
 
 
-@pytest.mark.slow
 def test_a_stored_study_names_the_overrides_that_it_had(capsys):
     made_by(STUDY | {"methods": {"Plain": {}}}, "clients=3", "rounds=2")
     fedsim.compare(OUT / "study.yaml", "rounds=2", dry_run=True)
     assert "study.yaml: was run with clients=3; add this" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_sweep_takes_one_value_of_a_setting_that_its_section_lacks():
     (run,) = fedsim.sweep(*WORDS, "schedule=cosine", "schedule.warmup=2", "hydra/launcher=basic", out=OUT)
     assert run.setting("schedule.warmup") == 2
@@ -181,7 +173,7 @@ def test_the_command_checks_a_study_and_creates_no_folder(capsys):
     assert "Plain final 0 0 0 0 1 total 0 0 0 0 1 would start 1: new" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.parametrize("launcher", ["fedsim", pytest.param("submitit_local", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("launcher", ["fedsim", "submitit_local"])
 def test_a_sweep(launcher):
     def actions(**options):
         with unchanged():
@@ -204,7 +196,6 @@ def test_the_table_of_a_search_has_the_bounds_of_its_trials(capsys):
     assert "search sweep 0 0 0 0 0-5 total 0 0 0 0 0-5" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.slow
 def test_a_search_has_only_a_bound(capsys):
     search = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=5", "hydra.sweeper.storage=sqlite:///trials.db"]
     with unchanged():

@@ -22,7 +22,6 @@ def first_data():
     return examples(0)
 
 
-@pytest.mark.slow
 def test_a_study_runs_again_only_for_other_examples(tmp_path):
     models = []
     for seed in (0, 0, 1):
@@ -32,7 +31,6 @@ def test_a_study_runs_again_only_for_other_examples(tmp_path):
     assert models[0] == models[1] != models[2]
 
 
-@pytest.mark.slow
 def test_a_sweep_tells_data_sets_apart(tmp_path):
     data = [fedsim.Dataset.from_arrays(*examples(seed)) for seed in (0, 1)]
     data += [torch.utils.data.TensorDataset(*examples(0)), first_data]

@@ -37,21 +37,18 @@ def test_a_key_is_left_out_for_the_choices_that_lack_it():
     assert plan.notes == ["M: schedule=constant ignores schedule.factor."]
 
 
-@pytest.mark.repeats
 def test_a_default_that_a_choice_ignores_makes_no_second_run():
     plan = planned(study({"strategy": ["fedavg", "dfedavg"], "topology": ["ring", "full"]}))
     points = [tuple(each.values()) for each in plan.points(plan.methods[0])]
     assert points == [("fedavg",), ("dfedavg", "ring"), ("dfedavg", "full")]
 
 
-@pytest.mark.repeats
 def test_a_scenario_may_make_the_choice():
     scenarios = {"A": {"schedule": "constant"}, "B": {"schedule": "exponential"}}
     plan = planned(study({"schedule.factor": [0.9, 0.99]}, scenarios=scenarios))
     assert [len(plan.points(each)) for each in plan.methods] == [1, 2]
 
 
-@pytest.mark.repeats
 def test_a_grid_without_a_key_takes_the_value_of_the_method_or_its_base():
     grids = [{"local.lr": [0.5]}, {"local.steps": [3]}]
     plan = planned(study(grids, {"local.lr": 0.25}))
@@ -62,7 +59,6 @@ def test_a_grid_without_a_key_takes_the_value_of_the_method_or_its_base():
     assert (changed.settings["local.lr"], changed.grid) == (of_base.settings["local.lr"], grids)
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("content", "message"),
     [

@@ -110,7 +110,6 @@ def clinics() -> pd.DataFrame:
     return rows
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("given", "metric", "wanted"),
     [
@@ -128,7 +127,6 @@ def test_the_data_complete_the_study_of_sites(clinics: pd.DataFrame, given: dict
     assert bool(warnings) == ("data.folds" not in study.settings)
 
 
-@pytest.mark.slow
 def test_correlated_columns_get_a_rate_that_converges(clinics: pd.DataFrame) -> None:
     clinics.assign(site=np.arange(180) % 2, **{f"a{at}": clinics["a"] for at in range(30)}).to_csv("w.csv", index=False)
     given = {"data.path": "w.csv", "data.label": "b", "problem": "regression"}
@@ -156,8 +154,6 @@ def test_wrong_data_get_one_line(clinics: pd.DataFrame, words: str, message: str
     assert not Path("runs").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataFrame, capsys, caplog) -> None:
     clinics[::3].assign(b=0).to_csv("clinics/site0.csv", index=False)
     result = fedsim.compare("sites", "data.path=clinics", "data.label=ill", "data.folds=2")
@@ -177,7 +173,6 @@ def test_the_study_of_sites_tunes_each_fold_and_tests_each_row(clinics: pd.DataF
     assert [len(runs) for runs in of_sweep.comparison.groups.values()] == [2] * 9
 
 
-@pytest.mark.slow
 def test_a_study_prints_a_finding_of_the_data_check_once(clinics: pd.DataFrame, capsys, caplog) -> None:
     clinics[::3].assign(b=0).to_csv("clinics/site0.csv", index=False)
     data = {"data": "table", "data.path": "clinics", "data.label": "ill", "data.client": "file", "partition": "natural"}
@@ -198,7 +193,6 @@ def test_a_study_may_tune_with_a_final_seed_of_its_base() -> None:
     assert read_study(content, {}).seeds == others
 
 
-@pytest.mark.slow
 def test_a_method_that_ignores_a_shared_setting_is_named() -> None:
     methods = {"FedAvg": {}, "FedCompass": {"strategy": "fedcompass"}}
     content = {"settings": {"problem": "quadratic", "local.steps": 5}, "budget": {"rounds": 1}, "methods": methods}

@@ -27,8 +27,6 @@ STUDY = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("scenarios", [{}, {"Even": {"partition": "iid"}, "Skewed": {}}])
 def test_all_formats_have_the_limitations_that_hold(scenarios: dict[str, Any], tmp_path: Path, capsys) -> None:
     result = fedsim.compare({**STUDY, "scenarios": scenarios}, out=tmp_path, jobs=1, html=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.clusters import in_namespaces
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("ray")]
+pytestmark = pytest.mark.xdist_group("ray")
 
 
 CONFIG = "import os, sys\nFACTOR, SCALE = float(sys.argv[1]), int(os.environ.get('SCALE', 1))\n"
@@ -47,7 +47,6 @@ def test_a_killed_run_goes_on_with_the_arguments_of_its_script(tmp_path):
     assert (tmp_path / "rounds.txt").read_text().splitlines() == [f"{version} 0.1" for version in range(5)]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("hides", "ending"), [(False, "SIGINT"), (True, "SIGTERM")])
 def test_only_runs_without_the_shared_folder_start_again(hides, ending, tmp_path):
     events = ["odd node", "even node", ending, "head"]

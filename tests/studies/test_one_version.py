@@ -86,7 +86,6 @@ def edit(name: str) -> str:
     return hashlib.sha256(Path(name).read_bytes()).hexdigest()
 
 
-@pytest.mark.slow
 def test_runs_are_made_again_after_an_edit(capsys: pytest.CaptureFixture[str]) -> None:
     both = study(Ours=OWN, Plain={})
     before = fedsim.compare(both, out="out").groups
@@ -103,7 +102,6 @@ def test_runs_are_made_again_after_an_edit(capsys: pytest.CaptureFixture[str]) -
     assert len(load_all(["out"])) == 2
 
 
-@pytest.mark.slow
 def test_with_allow_changes_they_are_kept_and_the_report_says_so() -> None:
     (first,) = fedsim.compare(study(), out="out").groups["Ours"]
     edit("edited_loss.py")
@@ -113,7 +111,6 @@ def test_with_allow_changes_they_are_kept_and_the_report_says_so() -> None:
     assert "strategy=fedbuff: has no effect" in result.report.text("markdown")
 
 
-@pytest.mark.slow
 def test_runs_of_another_fedsim_are_kept_with_a_warning() -> None:
     (first,) = fedsim.compare(study(), out="out").groups["Ours"]
     older = {key: value for key, value in first.manifest.items() if key != "own_code"}
@@ -125,7 +122,6 @@ def test_runs_of_another_fedsim_are_kept_with_a_warning() -> None:
     assert "other code of fedsim (0.1.0), and changes to your files cannot be detected" in result.report.text("csv")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "named"), [("edited_parts/rates.py", "rates.py"), ("rows.csv", "the data")])
 def test_a_run_from_a_node_with_other_files_is_rejected(name: str, named: str) -> None:
     plan = Plan(read_study(study(), {}), [], trust=True, rerun=True)
@@ -164,9 +160,7 @@ sys.exit(status)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("ray")
-@pytest.mark.long
 def test_a_study_ends_with_its_command_if_the_head_is_gone() -> None:
     Path("edited_parts/rates.py").write_text("import time\nopen('began', 'w').close()\ntime.sleep(1000)\n")
     Path("study.yaml").write_text(yaml.safe_dump(study()))

@@ -147,7 +147,7 @@ def test_a_changed_study_shows_the_runs_that_it_keeps_and_no_others(start):
     assert seeds(make_report(OUT)) == {"Ours": [0]}
 
 
-@pytest.mark.parametrize("most", [5, *(pytest.param(each, marks=pytest.mark.slow) for each in (0, 2, 4, 6, 7, 9))])
+@pytest.mark.parametrize("most", [0, 2, 4, 5, 6, 7, 9])
 def test_the_bounds_hold_with_pruning_and_extensions(most, start, capsys):
     methods = {"Ours": {"grid": {"local.lr": [0.001, 0.002, 0.004, 0.008]}}}
     study = {"methods": methods, "claims": [], "tuning": {"prune": True, "extend": 2}}
@@ -190,7 +190,6 @@ def test_the_table_adds_up_folds_and_fits_a_terminal(monkeypatch):
     assert max(map(len, lines)) <= 80
 
 
-@pytest.mark.slow
 def test_the_list_imports_no_slow_library(start):
     start(3)
     code = "import sys; from fedsim.cli.main import main; main(['list', 'runs']); print(*sys.modules)"

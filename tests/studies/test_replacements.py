@@ -42,7 +42,6 @@ def read_again(plan):
     return planned(yaml.safe_load(yaml.safe_dump(plan.study.with_values(chosen, cases), sort_keys=False)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in included_studies() if name != "sites"])
 def test_each_included_study_takes_other_parts(name):
     others = {"data": "digits", "model": "logistic", "partition": "iid", "availability": "markov", "schedule": "cosine"}
@@ -52,7 +51,6 @@ def test_each_included_study_takes_other_parts(name):
     assert configs(read_again(plan)) == [plan.runs(each, each.points[0], [0])[0].config for each in plan.methods]
 
 
-@pytest.mark.slow
 def test_the_study_of_sites_takes_other_parts():
     Path("rows.csv").write_text("site,x,y\n" + "".join(f"s{n % 3},{n * 37 % 101},{n % 2}\n" for n in range(180)))
     others = {"model": "mlp", "availability": "markov", "schedule": "cosine"}
@@ -64,7 +62,6 @@ def test_the_study_of_sites_takes_other_parts():
     assert run.config["data"]["folds"] is None
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("more", "changes"),
     [({}, IID), ({"methods": {"A": IID}}, {}), ({"scenarios": {"S": IID}}, {}), ({"vary": {"partition": ["iid"]}}, {})],
@@ -75,19 +72,16 @@ def test_each_place_replaces_a_part(more, changes):
     assert configs(plan) == configs(planned(study(IID))) == configs(read_again(plan))
 
 
-@pytest.mark.repeats
 def test_a_scenario_that_returns_to_the_old_choice_has_its_settings():
     plan = planned(study(SKEWED, scenarios={"S": {}, "T": {"partition": "dirichlet"}}), IID)
     assert [each["partition"].get("alpha") for each in configs(plan)] == [None, 3]
 
 
-@pytest.mark.repeats
 def test_a_method_replaces_the_setting_of_a_scenario():
     plan = planned(study({}, scenarios={"S": SKEWED}, methods={"A": IID}))
     assert configs(plan) == configs(planned(study(IID))) == configs(read_again(plan))
 
 
-@pytest.mark.slow
 def test_a_file_replaces_parts_of_its_base_and_of_its_methods():
     methods = dict.fromkeys(read_settings(included_studies()["methods"])["methods"])
     methods["DFedSAM-MGS"] = {"strategy": "fedavg", "~local.steps": None}
@@ -97,7 +91,6 @@ def test_a_file_replaces_parts_of_its_base_and_of_its_methods():
     assert configs(read_again(plan)) == configs(plan)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("place", ["command", "methods", "scenarios"])
 def test_a_tilde_removes_a_setting(place):
     removal = {"~partition.alpha": None}
@@ -105,13 +98,11 @@ def test_a_tilde_removes_a_setting(place):
     assert configs(plan) == configs(planned(study({}))) == configs(read_again(plan))
 
 
-@pytest.mark.slow
 def test_the_experiment_of_a_study_is_inherited_too():
     plan = planned(study({"experiment": "first"}), IID | {"~eval_every": None})
     assert configs(plan) == configs(planned(study(IID | {"network": "lognormal"}))) == configs(read_again(plan))
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("settings", "changes", "message"),
     [
@@ -140,8 +131,6 @@ def test_the_replaced_choice_of_an_untrusted_file_is_not_imported():
     assert not Path("imported").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_title_says_what_was_replaced(capsys):
     words = ["partition=iid", "model=mlp", "~local.steps", "rounds=1", "seed=0", "clients=10", "target=0.5"]
     assert fedsim.compare("scaffold_m", *words, jobs=1).report.title == "scaffold_m with partition=iid target=0.5"

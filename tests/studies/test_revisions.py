@@ -52,7 +52,6 @@ def compare(*words: str, out: str = "study", **changes: Any) -> StudyResult:
     return fedsim.compare(STUDY | changes, "hydra/launcher=basic", *words, out=out)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("short", "long", "more", "continues"),
     [
@@ -87,7 +86,6 @@ class Annealed(FedAvg):
         return fed.model + (1 - fed.version / (self.length or fed.round_limit)) * fedsim.mean_update(replies, "samples")
 
 
-@pytest.mark.slow
 def test_an_own_method_continues_unless_it_has_read_its_limit() -> None:
     methods = {"Fixed": {"strategy": Annealed, "strategy.length": 9}, "Reading": {"strategy": Annealed}}
     for rounds, out in ((3, "study"), (6, "new"), (6, "study")):
@@ -98,7 +96,6 @@ def test_an_own_method_continues_unless_it_has_read_its_limit() -> None:
         assert run.manifest["model_sha256"] == fedsim.load(f"new/final/{run.path.name}").manifest["model_sha256"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["fedsim", "basic"])
 def test_a_sweep_redoes_only_the_runs_of_edited_code(launcher: str, capsys: Any) -> None:
     words = ["run", "-m", "strategy=fedbuff,fragile", "seed=0,1,2,3", "updates=8", "out=sweep"]
@@ -115,7 +112,6 @@ def test_a_sweep_redoes_only_the_runs_of_edited_code(launcher: str, capsys: Any)
     assert fedsim.load("sweep/fedbuff_seed0").manifest == before
 
 
-@pytest.mark.slow
 def test_a_loaded_study_has_its_failures_its_numbers_and_its_warnings() -> None:
     slow = {"grid": {"local.lr": [1e-5, 1e-4]}}
     result = compare(methods={"Mine": {"strategy": "fragile"}, "Slow": slow}, seeds=[0, 1, 2, 3], target=3)
@@ -132,7 +128,6 @@ def test_a_loaded_study_has_its_failures_its_numbers_and_its_warnings() -> None:
     assert repr(make_report("study")) == repr(make_report(runs)) == repr(result)
 
 
-@pytest.mark.slow
 def test_an_edited_target_stays_marked_also_in_a_study_without_a_record() -> None:
     compare(target=6, claims=CLAIM)
     Path("study", STUDY_RECORD).unlink()
@@ -169,7 +164,6 @@ def test_a_damaged_record_is_named(text: str) -> None:
         StudyRecord.read(Path())
 
 
-@pytest.mark.slow
 def test_the_panel_of_a_scenario_follows_the_labels_of_the_study() -> None:
     methods = {"Ours": {"strategy": "fedbuff", "strategy.staleness": "hinge"}, "FedBuff": {"strategy": "fedbuff"}}
     compare(methods=methods, scenarios={"Mild": {"compute.sigma": 0.5}, "Hard": {"compute.sigma": 2}})
@@ -184,7 +178,6 @@ def test_the_panel_of_a_scenario_follows_the_labels_of_the_study() -> None:
     assert drawn(runs.filter(scenario="Hard"))["FedBuff"] == drawn(runs.filter(method="FedBuff")[:1])["FedBuff"]
 
 
-@pytest.mark.slow
 def test_tuning_follows_the_ranking_unless_the_folder_was_tuned_otherwise() -> None:
     methods = METHODS | {"A": {"grid": {"local.lr": [0.01, 0.1]}}}
     result = compare(methods=methods)

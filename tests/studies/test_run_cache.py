@@ -125,7 +125,6 @@ def test_comments_repeat_nothing_and_an_undone_edit_brings_its_run_back(runs, ca
     assert "repeated" not in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_seeds_from_before_and_after_a_comment_are_one_version(runs):
     runs.of(study())
     write_code(comment="explained")
@@ -133,7 +132,6 @@ def test_seeds_from_before_and_after_a_comment_are_one_version(runs):
     assert not [line for line in runs.result.report.warnings if "code" in line or "version" in line]
 
 
-@pytest.mark.slow
 def test_a_module_that_no_statement_names_counts_too(runs):
     runs.of(study())
     write_code(late=0.5)
@@ -142,7 +140,6 @@ def test_a_module_that_no_statement_names_counts_too(runs):
     assert runs.of(study()) == 0
 
 
-@pytest.mark.slow
 def test_a_package_in_another_folder_counts_too(runs, monkeypatch):
     Path("elsewhere").mkdir()
     Path("cached_rate.py").rename("elsewhere/cached_rate.py")
@@ -153,7 +150,6 @@ def test_a_package_in_another_folder_counts_too(runs, monkeypatch):
     assert runs.of(study()) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_data_and_partition_at_other_paths_repeat_nothing(runs, is_stopped):
     def at(folder):
@@ -176,7 +172,6 @@ def test_data_and_partition_at_other_paths_repeat_nothing(runs, is_stopped):
     assert runs.models == models
 
 
-@pytest.mark.slow
 def test_data_sets_keep_their_runs_in_any_order(runs):
     data = {name: fedsim.Dataset.from_arrays(*examples(seed)) for seed, name in enumerate("ABC")}
 
@@ -189,7 +184,6 @@ def test_data_sets_keep_their_runs_in_any_order(runs):
     assert runs.models == models
 
 
-@pytest.mark.slow
 def test_runs_of_old_files_leave_unless_they_are_in_use_or_allowed(runs):
     runs.stop_after = 3
     with pytest.raises(KeyboardInterrupt):
@@ -208,7 +202,6 @@ def test_runs_of_old_files_leave_unless_they_are_in_use_or_allowed(runs):
     assert in_use.exists()
 
 
-@pytest.mark.slow
 def test_a_partition_that_is_replaced_during_a_study_is_named(runs, monkeypatch):
     def write_partition(size):
         Path("split.json").write_text(json.dumps({"0": list(range(size)), "1": list(range(size, 40))}))
@@ -224,8 +217,6 @@ def test_a_partition_that_is_replaced_during_a_study_is_named(runs, monkeypatch)
     assert "1 run used another version of split.json, which changed during" in "".join(runs.result.report.warnings)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_any_history_ends_with_the_table_of_a_new_folder(runs, seed):
     draw = random.Random(seed)
@@ -270,7 +261,6 @@ def test_any_history_ends_with_the_table_of_a_new_folder(runs, seed):
     assert runs.result.table.equals(table)
 
 
-@pytest.mark.slow
 def test_a_sweep_redoes_edited_data_and_takes_back_the_runs_of_an_undone_edit(runs, capsys):
     def model():
         settings = study()["settings"] | {"hydra/launcher": "basic"}

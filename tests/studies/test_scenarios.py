@@ -56,8 +56,6 @@ def last_distances(folder: str) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["steps", "rate", "buffer", "distance"])
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_each_case_is_tuned_by_itself_and_a_stopped_study_continues(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,7 +117,6 @@ def test_a_method_precedes_the_varied_value_which_precedes_scenario_and_study() 
     assert "vary: local.steps: is not varied for B, whose own value takes precedence" in plan.printed
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -78,7 +78,6 @@ def models(result: Any) -> dict[str, list[str]]:
     return {label: [run.manifest["model_sha256"] for run in runs] for label, runs in result.groups.items()}
 
 
-@pytest.mark.slow
 def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -> None:
     result = fedsim.compare(write(figure={"x": "updates", "xlim": [0, 9]}))
     tuning, final = last_values("runs/study/tuning"), last_values("runs/study/final")
@@ -101,7 +100,6 @@ def test_choice_and_table_agree_with_the_files_of_the_runs(started: list[str]) -
     assert not Path("runs/study/tuning.md").exists()
 
 
-@pytest.mark.slow
 def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
     started: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -121,7 +119,6 @@ def test_a_changed_study_reuses_equal_runs_and_shows_no_others(
     assert [line.partition(",")[0] for line in output.out.splitlines()] == ["group", "Renamed", "Buff"]
 
 
-@pytest.mark.slow
 def test_a_study_begins_with_its_verdict_and_has_lines_for_runs_only_on_request(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -136,7 +133,6 @@ def test_a_study_begins_with_its_verdict_and_has_lines_for_runs_only_on_request(
     assert ["the run diverges" in each.err for each in (quiet, verbose)] == [False, True]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_label_that_names_another_strategy_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     methods = {"FedAvg": None, "FedBuff": {"local.lr": 0.02}, "SCAFFOLD": {"strategy": "fedavg"}}
@@ -169,7 +165,6 @@ def test_there_is_one_limit_and_references_have_their_own() -> None:
     assert reference["cohort"] != method["cohort"]
 
 
-@pytest.mark.repeats
 def test_the_centralized_line_keeps_no_statistics_at_clients() -> None:
     settings = {"data": "digits", "clients": 4, "model.batch_norm": True}
     settings |= {"problem.buffers": "local", "problem.client_test": 0.2}
@@ -178,7 +173,6 @@ def test_the_centralized_line_keeps_no_statistics_at_clients() -> None:
     assert (method["problem"]["buffers"], reference["problem"]["buffers"]) == ("local", "average")
 
 
-@pytest.mark.slow
 def test_a_shared_setting_is_for_the_methods_that_use_it() -> None:
     settings = {**STUDY["settings"], "strategy.buffer_size": 3, "topology": "full", "local.lr": 0.3}
     methods = {"A": {"strategy": "fedavg", "local.lr": 0.2}, "B": {"strategy": "fedbuff"}, "D": {"strategy": "dfedavg"}}
@@ -193,7 +187,6 @@ def method(**settings: Any) -> dict[str, Any]:
     return {"methods": {**STUDY["methods"], "M": settings}}
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -251,7 +244,6 @@ def test_no_method_and_no_file_of_the_user_is_lost(capsys: pytest.CaptureFixture
     assert "report.md: exists" in second
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -274,7 +266,6 @@ def test_a_file_runs_no_code_unless_it_is_trusted(settings: dict[str, Any], caps
     assert not Path("ran").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_trusted_file_may_name_an_own_strategy() -> None:
     Path("own_of_study.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg): pass\n")
@@ -286,8 +277,6 @@ def test_a_trusted_file_may_name_an_own_strategy() -> None:
 SMALL = {**STUDY, "seeds": [0], "methods": {"A": {"grid": {"local.lr": [0.01, 0.1]}}}}
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_killed_script_continues_to_the_same_table() -> None:
     Path("script.py").write_text(f"import fedsim\nfedsim.compare({SMALL!r}, out='killed', jobs=1)\n")  # with no guard
     with subprocess.Popen([sys.executable, "script.py"], start_new_session=True) as process:
@@ -316,7 +305,6 @@ def test_a_cluster_makes_the_same_runs(request: pytest.FixtureRequest) -> None:
     assert len(started) == 3
 
 
-@pytest.mark.slow
 def test_a_sweep_from_python_returns_its_own_runs() -> None:
     small: dict[str, Any] = {"problem": "quadratic", "clients": 4, "cohort": 2, "out": Path("a (b), c"), "jobs": 1}
     runs = fedsim.sweep({"local.lr": np.array([0.01, 0.1])}, "rounds=2", seed=range(1), **small)
@@ -332,7 +320,6 @@ def test_a_sweep_from_python_rejects_what_is_no_setting(settings: dict[str, Any]
         fedsim.sweep(**settings)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("started")
 def test_a_study_uses_the_folder_of_a_sweep_only_with_overwrite(capsys: pytest.CaptureFixture[str]) -> None:
     Path("study.yaml").write_text(yaml.safe_dump({**STUDY, "methods": {"Buff": STUDY["methods"]["Buff"]}}))

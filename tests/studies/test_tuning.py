@@ -134,7 +134,6 @@ def test_a_study_prunes_and_extends_its_grid():
     assert (result.report.warnings, result.failed) == ([], [])
 
 
-@pytest.mark.slow
 def test_a_grid_grows_by_validation_data_until_its_best_values_are_inside():
     result = scripted({"extend": 3, "prune": True}, {"a": [4, 8], "b": [1, 2]})
     assert tried(result)[4:] == [(16, 2), (32, 2), (16, 4)]
@@ -149,7 +148,6 @@ def test_a_grid_grows_by_validation_data_until_its_best_values_are_inside():
     assert "Tuning trials: M 7" in Path("out/report.md").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("extend", "last", "remedy"),
     [(0, 2, "with tuning.extend=3"), (1, 4, "raise tuning.extend"), (5, 4, "strategy.a=8: must be at most 5")],
@@ -161,14 +159,11 @@ def test_the_warning_says_why_a_grid_ends_at_its_best_value(extend, last, remedy
     assert remedy in line
 
 
-@pytest.mark.slow
 def test_a_grid_that_diverges_everywhere_grows_downwards():
     result = fedsim.compare(study({"extend": 1}, {"grid": {"local.lr": [30.0, 30000.0]}}), HERE, out="out")
     assert result.chosen["M"] == {"local.lr": 0.03}
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_the_next_best_go_on_if_all_others_fail():
     content = study({"prune": True, "metric": "error"}, {"strategy": "scripted", "+strategy.fails": [8, 16]})
     content["methods"]["M"]["grid"] = {"strategy.a": [1, 2, 4, 8, 16]}
@@ -177,14 +172,12 @@ def test_the_next_best_go_on_if_all_others_fail():
     assert result.choices["M"].pruned == [{"strategy.a": 1}]
 
 
-@pytest.mark.slow
 def test_runs_that_cannot_be_saved_are_not_pruned():
     result = scripted({"prune": True}, {"a": [8, 16, 32]}, unsaved=True)
     assert [len(each.runs) for each in result.choices["M"].candidates] == [1, 1, 1]
     assert any("M: is not pruned, because its runs cannot be saved" in line for line in result.report.warnings)
 
 
-@pytest.mark.slow
 def test_a_paused_run_never_mixes_two_versions_of_the_code():
     content = study({"metric": "error"}, {"strategy": "scripted", "grid": {"strategy.a": [1, 8, 16]}})
     fedsim.compare(content, HERE, "tuning.prune=true", out="out")
@@ -207,8 +200,7 @@ KINDS = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["schedule", *(pytest.param(each, marks=pytest.mark.long) for each in [*KINDS][1:])])
+@pytest.mark.parametrize("kind", KINDS)
 def test_the_best_at_a_quarter_go_on_as_if_they_had_not_paused(kind):
     budget, column, method = KINDS[kind]
     content = study({"by": "final"}, method, budget=budget)
@@ -232,8 +224,6 @@ def test_the_best_at_a_quarter_go_on_as_if_they_had_not_paused(kind):
     assert stored("pruned") == expected
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_signals_and_jobs_change_nothing(monkeypatch):
     content = study({"prune": True, "extend": 1}, scenarios={"few": {}, "many": {"clients": 8}})
     expected = fedsim.compare(content, "overwrite=true", out="jobs", jobs=2)
@@ -262,8 +252,6 @@ def test_signals_and_jobs_change_nothing(monkeypatch):
     assert not instants
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_each_fold_is_pruned_by_itself():
     x = np.random.default_rng(0).normal(size=120)
     pd.DataFrame({"x": x, "y": x > 0}).to_csv("rows.csv", index=False)
@@ -275,8 +263,6 @@ def test_each_fold_is_pruned_by_itself():
     assert tuning.items() <= yaml.safe_load(Path("out/chosen.yaml").read_text())["tuning"].items()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize("how", ["address", "job", "pool"])
 def test_a_cluster_continues_paused_runs(how, monkeypatch):

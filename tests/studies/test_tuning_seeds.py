@@ -50,7 +50,6 @@ def test_a_folder_without_a_record_has_the_seed_of_its_runs(tried, final, expect
     assert seeds_in(tmp_path, seeds=final) == ([expected], [])
 
 
-@pytest.mark.slow
 def test_an_added_seed_repeats_no_tuning(tmp_path):
     def tuned(*overrides):
         result = fedsim.compare(STUDY | {"seeds": [123]}, "hydra/launcher=basic", *overrides, out=tmp_path)

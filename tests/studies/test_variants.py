@@ -111,7 +111,6 @@ def test_the_file_of_an_earlier_release_is_recognised_by_its_name():
     assert "New (local.lr)" in planned({"base": "chosen.yaml", "methods": {"New": {}}}).printed[0]
 
 
-@pytest.mark.slow
 def test_an_ablation_runs_at_the_tuned_rate_and_its_report_names_untuned_rows():
     rate = fedsim.compare(MAIN, out="main", jobs=1).chosen["Ours"]["local.lr"]
     Path("main/chosen.yaml").rename("tuned.yaml")

@@ -28,7 +28,6 @@ def planned(content, **changes):
     return Plan(read_study({"budget": {"rounds": 1}, **content}, changes), [], True, False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["settings", "scenario", "command line"])
 def test_methods_that_keep_the_value_of_the_base_are_named_with_a_remedy_that_works(place):
     content = {"base": "scaffold_m", "methods": {"FedAvg": None, "FedADMM": None}}
@@ -45,7 +44,6 @@ def test_methods_that_keep_the_value_of_the_base_are_named_with_a_remedy_that_wo
     assert [each.settings["local.lr"] for each in read_study(content, changes).methods] == [0.05] * 2
 
 
-@pytest.mark.slow
 def test_a_setting_that_one_method_needs_is_never_to_be_dropped_for_all(caplog):
     methods = {"A": {}, "U": {"strategy": "fedau"}, "D": {"strategy": "dpsgd"}}
     content = {"settings": {**SMALL, "cohort": 3, "local.steps": 5}, "methods": methods}
@@ -60,7 +58,6 @@ def test_a_setting_that_one_method_needs_is_never_to_be_dropped_for_all(caplog):
     assert "alone" not in str(wrong_for_all.value)
 
 
-@pytest.mark.slow
 def test_an_ignored_weighting_is_named_once_with_its_remedy(tmp_path, capsys):
     content = {"settings": {**SMALL, "strategy.weighting": "uniform"}, "budget": {"rounds": 1}, "seeds": [0]}
     fedsim.compare({**content, "methods": {"A": {}, "B": {"strategy": FedAvg}}}, "hydra/launcher=basic", out=tmp_path)

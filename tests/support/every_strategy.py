@@ -7,8 +7,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import choices
@@ -76,7 +74,6 @@ RATED = {"fedexp", "fedhyper", "fedhyper_cl", "fednova"}
 WAITING = {"fedavg", "fedvarp", "single_merge", *PRESETS, *PEERS, *WALKING, *ONLINE, *CORRECTED, *ADMM, *RATED}
 """Those that use no stale update."""
 WAITING |= {"hierfavg"}
-QUICK = [pytest.param(name, marks=pytest.mark.slow) if name in VARIANTS else name for name in NAMES]
 
 
 @cache

@@ -152,7 +152,6 @@ def began_with(**entries):
 
 
 @pytest.mark.parametrize("error", [CRASH, MEMORY, LOST, "signal"], ids=lambda each: type(each).__name__)
-@pytest.mark.repeats_except(1)
 def test_overwrite_applies_once_and_a_retry_goes_on_to_the_same_model(ray, error):
     (whole,) = study().groups["Ours"]
     ray.fates = [fate(error)]

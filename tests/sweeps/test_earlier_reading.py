@@ -40,8 +40,7 @@ def sweep(*words: str, launcher: str = "basic") -> int:
     return main(["run", "-m", f"hydra/launcher={launcher}", *table, *words, "out=sweep"])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("launcher", ["basic", pytest.param("fedsim", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("launcher", ["basic", "fedsim"])
 def test_runs_that_had_not_started_get_the_reading_of_the_others(
     launcher: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -52,7 +51,6 @@ def test_runs_that_had_not_started_get_the_reading_of_the_others(
     assert len({run.manifest["data_sha256"] for run in load_all(["sweep"])}) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("word", ["data.path=b.csv", "overwrite=true"])
 def test_other_data_and_a_new_start_get_the_present_reading(word: str) -> None:
     assert sweep(word) == 0

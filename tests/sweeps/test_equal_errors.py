@@ -49,7 +49,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     sys.modules.pop("buggy", None)
 
 
-@pytest.mark.slow
 def test_a_sweep_shows_each_error_once_and_recommends_no_report(capsys: Any) -> None:
     assert main(["run", "-m", *WORDS, "strategy=buggy", "local.steps=1,2,3", "seed=0,1", "out=all", "-j", "2"]) == 1
     said = "".join(capsys.readouterr())
@@ -59,7 +58,6 @@ def test_a_sweep_shows_each_error_once_and_recommends_no_report(capsys: Any) -> 
     assert all("raise KeyError" in Path(f"all/steps1_seed{seed}/run.log").read_text() for seed in (0, 1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["fedsim", "basic"])
 def test_a_study_counts_an_error_over_its_stages(launcher: str, capsys: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("fedsim.studies.result.StudyResult.write", lambda *_: None)

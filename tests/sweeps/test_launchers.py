@@ -12,7 +12,6 @@ import fedsim
 from fedsim.runs import load_all
 
 pytest.importorskip("submitit", reason="hydra-submitit-launcher is missing; `make setup` installs it")
-pytestmark = pytest.mark.slow
 
 SUBMITIT = "hydra/launcher=submitit_local"
 OWN = """
@@ -49,7 +48,6 @@ def test_a_sweep_has_the_hashes_of_the_default_launcher() -> None:
     assert hashes("submitted") == hashes("default")
 
 
-@pytest.mark.long
 def test_a_study_has_the_hashes_of_the_default_launcher() -> None:
     methods = {"FedAdam": {"strategy": "fedadam"}, "Halved": {"strategy": "halved"}}
     settings = {"problem": "quadratic", "clients": 4, "cohort": 2}

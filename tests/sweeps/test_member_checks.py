@@ -27,9 +27,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("launcher", ["fedsim", pytest.param("basic", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("launcher", ["fedsim", "basic"])
 @pytest.mark.parametrize(("shared", "key", "good", "bad"), REJECTED, ids=[each[1] for each in REJECTED])
 def test_a_sweep_is_rejected_as_its_last_member(
     shared: str, key: str, good: str, bad: str, launcher: str, capsys: pytest.CaptureFixture[str]
@@ -41,7 +39,6 @@ def test_a_sweep_is_rejected_as_its_last_member(
     assert not Path("sweep").exists()
 
 
-@pytest.mark.repeats
 def test_a_study_checks_its_attacks() -> None:
     methods = {"Honest": {"attack": "none"}, "Flipped": {"attack": "label_flip"}}
     study = {"settings": {"problem": "quadratic", "clients": 10}, "budget": {"rounds": 1}, "methods": methods}

@@ -90,7 +90,6 @@ def libraries() -> Iterator[LibraryServer]:
 # ---- libraries -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_runs_share_the_import_of_a_library_but_not_its_changes_nor_own_modules(capsys) -> None:
     install("lab_tools")
     Path("lab_helper.py").write_text(LIBRARY + "import lab_tools")
@@ -104,7 +103,6 @@ def test_runs_share_the_import_of_a_library_but_not_its_changes_nor_own_modules(
     assert not psutil.pid_exists(tools[0])
 
 
-@pytest.mark.slow
 def test_the_libraries_of_a_notebooks_class_are_imported_once() -> None:
     install("lab_tools")
     cell: dict[str, Any] = {"__name__": "__main__"}
@@ -112,7 +110,6 @@ def test_the_libraries_of_a_notebooks_class_are_imported_once() -> None:
     assert len(set(sweep_notes(cell["Noting"]))) == 1
 
 
-@pytest.mark.slow
 def test_an_import_in_a_function_is_shared_after_the_first_run_unless_the_run_prepares_it() -> None:
     install("lab_late")
     install("lab_prepared")
@@ -121,14 +118,12 @@ def test_an_import_in_a_function_is_shared_after_the_first_run_unless_the_run_pr
     assert notes == [[True, "mine"], [False, "mine"]]
 
 
-@pytest.mark.slow
 def test_a_library_reads_the_variables_that_hydra_sets_for_a_run() -> None:
     install("lab_tools")
     words = ("+hydra.job.env_set.LAB_SETTING=given",)
     assert notes_of("lab_tools.SETTING", "import lab_tools", words=words) == ["given", "given"]
 
 
-@pytest.mark.slow
 def test_an_installed_base_class_is_own_code_and_all_runs_have_its_hash() -> None:
     Path("site-packages/lab_project").mkdir()
     install("lab_project/late")
@@ -200,7 +195,6 @@ def test_libraries_are_found_through_own_packages_if_the_program_has_loaded_them
 # ---- the program's present state -------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_own_code_reads_the_job_of_hydra() -> None:
     imports, statement = "from hydra.core.hydra_config import HydraConfig", "job = HydraConfig.get()"
     notes = notes_of("[job.job.num, job.runtime.output_dir, job.runtime.choices.problem]", imports, statement)
@@ -222,8 +216,6 @@ def test_a_process_gets_the_present_environment_and_folders_from_the_same_server
     assert fork_server() is server
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_variable_that_torch_reads_at_its_import_takes_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     fork_server()
     monkeypatch.setenv("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
@@ -267,8 +259,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_programs_pool_is_its_own_and_all_processes_end_if_it_is_killed() -> None:
     Path("lab_method.py").write_text(METHOD.format(imports="", statement="", note="1"))
     Path("script.py").write_text(SCRIPT)

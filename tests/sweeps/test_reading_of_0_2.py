@@ -31,7 +31,6 @@ def test_a_run_goes_on_with_its_reading() -> None:
     assert load("sweep/first").manifest["data_sha256"] != load("new").manifest["data_sha256"]
 
 
-@pytest.mark.slow
 def test_new_members_get_the_reading_of_the_others(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "-m", "hydra/launcher=basic", *TABLE, "rounds=1", "seed=1,2", "out=sweep"]) == 0
     assert "as fedsim 0.2 did" in "".join(capsys.readouterr())

@@ -50,7 +50,6 @@ def test_search_finds_the_best_of_its_trials_and_the_same_command_runs_none_agai
     assert pd.read_parquet("tried/index.parquet")["objective"].tolist() == worth
 
 
-@pytest.mark.slow
 def test_there_is_no_best_of_trials_that_never_reach_the_target(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["run", "-m", *QUICK, OPTUNA[0], "hydra.sweeper.n_trials=1", "target=1e-9", "local.lr=choice(0.01,0.02)"]
     assert main([*command, "out=tried"]) == 0
@@ -59,7 +58,6 @@ def test_there_is_no_best_of_trials_that_never_reach_the_target(capsys: pytest.C
     assert "inf" not in said
 
 
-@pytest.mark.slow
 def test_a_search_needs_one_metric_for_all_runs(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command = ["run", "-m", "model=logistic", "clients=5", "rounds=1", OPTUNA[0], "problem.metrics=accuracy,macro_f1"]
     assert main([*command, "out=tried"]) == 2
@@ -68,7 +66,6 @@ def test_a_search_needs_one_metric_for_all_runs(folder: Path, capsys: pytest.Cap
     assert not (folder / "tried").exists()
 
 
-@pytest.mark.slow
 def test_an_interrupted_search_says_how_to_go_on(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -78,7 +75,6 @@ def test_an_interrupted_search_says_how_to_go_on(
     assert "interrupted; to continue, run the same command again with out=tried" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_trial_that_fails_is_worth_least_and_takes_no_other_down(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,7 +115,6 @@ def test_a_diverged_trial_is_worth_least_whatever_it_has_reached(folder: Path, t
     assert Objective("val_accuracy", -1, target).score(Run(folder, {}, {})) == math.inf
 
 
-@pytest.mark.slow
 def test_there_is_no_best_of_trials_that_all_diverge(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["run", "-m", *QUICK, OPTUNA[0], "hydra.sweeper.n_trials=1", "local.lr=choice(20,30)", "out=tried"]
     assert main(command) == 0
@@ -136,8 +131,6 @@ def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
     }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -165,7 +158,6 @@ def test_a_search_that_cannot_be_made_is_one_line_and_leaves_nothing(
     assert list(folder.iterdir()) == []
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The ``declarative_base")  # in Optuna
 def test_a_search_with_a_database_continues_with_new_values() -> None:
     import optuna
@@ -181,7 +173,6 @@ def test_a_search_with_a_database_continues_with_new_values() -> None:
     assert {trial.params["local.lr"]: trial.value for trial in trials} == expected
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The ``declarative_base")  # in Optuna
 def test_the_best_trial_may_be_one_of_an_earlier_command(capsys: pytest.CaptureFixture[str]) -> None:
     stored = ["hydra.sweeper.storage=sqlite:///trials.db", "hydra.sweeper.study_name=rates"]
@@ -192,7 +183,6 @@ def test_the_best_trial_may_be_one_of_an_earlier_command(capsys: pytest.CaptureF
     assert capsys.readouterr().out.splitlines()[-1] == said
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("url", ["trials.db", "sqlite:///missing/trials.db", "unknown://me:secret@host/trials"])
 def test_a_database_that_cannot_be_opened_gets_one_line(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     words = [*QUICK, *OPTUNA, f"hydra.sweeper.storage='{url}'", "local.lr=interval(0.01,0.1)", "out=tried"]

@@ -80,7 +80,6 @@ def test_data_are_hashed_once_and_a_run_changes_only_its_own(monkeypatch: pytest
     assert not shared.exists()
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("path", ["rows/train.csv", "rows", "'rows/*.csv'"])
 def test_an_edited_file_counts_from_the_next_command(path: str) -> None:
     words = [*TABLE, f"data.path={path}"]
@@ -132,7 +131,6 @@ def test_each_run_gets_the_warnings_of_the_loading() -> None:
             assert "1 file left out" in "".join(warned)
 
 
-@pytest.mark.slow
 def test_only_runs_without_the_users_code_share_a_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_process, "start_process", start := Mock(wraps=run_process.start_process))
     Path("mine.yaml").write_text("_target_: sharer.Forgetful\n")
@@ -147,8 +145,6 @@ def test_only_runs_without_the_users_code_share_a_process(monkeypatch: pytest.Mo
             assert run.manifest[f"{name}_sha256"] == alone.manifest[f"{name}_sha256"]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("words", ["seed=0,1,-1", "local.lr=0.1,0.2,-0.1"])
 def test_the_last_run_of_a_kind_is_checked_before_the_first_starts(words: str) -> None:
     with pytest.raises(fedsim.ConfigError, match="=-"):
@@ -156,7 +152,6 @@ def test_the_last_run_of_a_kind_is_checked_before_the_first_starts(words: str) -
     assert not Path("sweep").exists()
 
 
-@pytest.mark.slow
 def test_one_stored_seed_with_other_code_or_data_is_found(capsys: pytest.CaptureFixture[str]) -> None:
     words, path = [*SMALL, *TABLE, "seed=0,1", "out=sweep"], Path("sweep/seed1/manifest.json")
     fedsim.sweep(*words)

@@ -43,7 +43,6 @@ def test_a_run_goes_on_with_its_split() -> None:
     assert load("sweep/first").manifest["data_sha256"] != load("new").manifest["data_sha256"]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_begun")
 def test_new_members_get_the_split_of_the_others(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "-m", "hydra/launcher=basic", *TABLE, "rounds=1", "seed=1,2", "out=sweep"]) == 0

@@ -94,7 +94,6 @@ def test_a_full_disk_stops_a_sweep_without_a_failure(capsys: pytest.CaptureFixtu
     assert "repeat it alone" not in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", [HERE, "hydra/launcher=fedsim"])
 def test_a_study_makes_no_choice_until_its_stopped_run_is_complete(launcher: str) -> None:
     happen(FULL_DISK)
@@ -106,9 +105,7 @@ def test_a_study_makes_no_choice_until_its_stopped_run_is_complete(launcher: str
     assert (result.chosen, result.failed) == ({"disturbed": {"local.lr": 0.1}}, [])
 
 
-@pytest.mark.parametrize(
-    ("events", "status"), [([TERMINATE], "complete"), pytest.param([KILL] * 3, "failed", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("events", "status"), [([TERMINATE], "complete"), ([KILL] * 3, "failed")])
 def test_a_killed_run_is_tried_once_more_alone(events: list[str], status: str) -> None:
     happen(*events)
     fedsim.sweep(*SWEEP, "local.lr=0.1,0.01,0.001", jobs=2)
@@ -117,7 +114,6 @@ def test_a_killed_run_is_tried_once_more_alone(events: list[str], status: str) -
     assert [each.split()[0] for each in rounds()[-2:]] == ["0.1", "0.1"]
 
 
-@pytest.mark.slow
 def test_a_sweep_saves_its_runs_before_the_programs_handler_and_then_goes_on() -> None:
     happen(f"warn_and_wait({os.getpid()})")
     saved = []
@@ -131,7 +127,6 @@ def test_a_sweep_saves_its_runs_before_the_programs_handler_and_then_goes_on() -
     assert hashes(run) == hashes(fedsim.sweep(*SWEEP[:-1], "local.lr=0.1", HERE, out="whole")[0])
 
 
-@pytest.mark.slow
 def test_another_processor_makes_the_waiting_runs_of_a_sweep(capsys: pytest.CaptureFixture[str]) -> None:
     happen(TERMINATE)
     assert main(["run", "-m", *SWEEP, RATES, HERE]) == 128 + signal.SIGTERM
@@ -145,8 +140,6 @@ def test_another_processor_makes_the_waiting_runs_of_a_sweep(capsys: pytest.Capt
         fedsim.sweep(*SWEEP, RATES)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("prune", [False, True])
 def test_another_processor_completes_the_other_methods_of_a_study(prune: bool) -> None:
     happen(TERMINATE)
@@ -163,8 +156,7 @@ def test_another_processor_completes_the_other_methods_of_a_study(prune: bool) -
     assert fedsim.compare(study, HERE, out="study").chosen == {name: {"local.lr": 0.1} for name in methods}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("launcher", [HERE, pytest.param(SUBMITIT, marks=pytest.mark.long)])
+@pytest.mark.parametrize("launcher", [HERE, SUBMITIT])
 def test_a_launcher_shows_an_error_once_with_the_users_line(launcher: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "-m", *SWEEP, "local.lr=2,3", launcher]) == 1
     error = capsys.readouterr().err
@@ -177,8 +169,6 @@ def test_a_single_run_in_this_process_raises_its_error_for_the_debugger() -> Non
         fedsim.sweep(*SWEEP, "local.lr=2", HERE)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_killed_job_is_repeated_and_a_cancelled_one_is_one_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,8 +212,6 @@ def test_sigterm_stops_a_sweep_with_any_other_handler_than_submitits() -> None:
     assert main(["run", "-m", *SWEEP, "local.lr=0.1", HERE, "overwrite=true"]) == 128 + signal.SIGTERM
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("pool", [[], ["pool=ray", "pool.workers=1"]], ids=["inline", "ray"])
 def test_a_preempted_job_is_requeued_and_repeats_no_round(pool: list[str]) -> None:
     processes = "(psutil.Process(), *psutil.Process().children(recursive=True))"
@@ -263,7 +251,6 @@ def test_only_incomplete_runs_get_jobs_and_keep_their_numbers(submitted: list[in
     assert {run.path.name: run.config["seed"] for run in runs} == {"lr0.1": 0, "lr0.001": 1, "lr0.01": 2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("change", "jobs"), [("rounds=4", []), ("rounds=6", [0, 1]), ("overwrite=true", [0, 1])])
 def test_a_complete_run_gets_a_job_if_it_has_work_left(change: str, jobs: list[int], submitted: list[int]) -> None:
     words = [*SWEEP, RATES, "checkpoint.keep_final=true"]
@@ -272,8 +259,6 @@ def test_a_complete_run_gets_a_job_if_it_has_work_left(change: str, jobs: list[i
     assert submitted == jobs
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("prune", [False, True])
 def test_a_repeated_study_submits_nothing(prune: bool, submitted: list[int]) -> None:
     methods = {"fedavg": {"strategy": "fedavg", "grid": {"local.lr": [0.1, 0.01, 0.001]}}}
@@ -283,7 +268,6 @@ def test_a_repeated_study_submits_nothing(prune: bool, submitted: list[int]) -> 
     assert submitted == []
 
 
-@pytest.mark.slow
 def test_a_repeated_search_takes_its_scores_from_the_stored_runs(submitted: list[int]) -> None:
     words = [*SWEEP, "hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "local.lr=interval(0.01,0.09)"]
     results = Path("sweep/optimization_results.yaml")

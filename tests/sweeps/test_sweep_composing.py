@@ -73,8 +73,6 @@ def by_hydra(overrides: Sequence[str]) -> tuple[dict[str, Any], dict[str, str]]:
     return OmegaConf.to_container(whole, resolve=True), choices
 
 
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -95,7 +93,6 @@ def test_members_composed_together_are_what_each_is_alone(overrides: list[str], 
     assert [compose_run(member, folder) for member in members] == expected
 
 
-@pytest.mark.slow
 def test_members_of_the_users_own_choices_too(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (folder / "mine.yaml").write_text(MINE + "rate: 1.0\n")
     (folder / "conf/model").mkdir(parents=True)
@@ -109,7 +106,6 @@ def test_members_of_the_users_own_choices_too(folder: Path, monkeypatch: pytest.
     assert made[0][0]["model"]["depth"] == 2  # as the constructor says
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "wrong",
     [
@@ -134,7 +130,6 @@ def test_what_is_wrong_with_a_member_is_said_as_for_a_single_run(wrong: list[str
     assert str(in_sweep.value) == str(alone.value)
 
 
-@pytest.mark.repeats
 def test_no_member_changes_another(folder: Path) -> None:
     members = expand(["model.hidden=[1],[2]"])
     first, second = all_composed(members)
@@ -146,7 +141,6 @@ def test_no_member_changes_another(folder: Path) -> None:
     ]  # fmt: skip
 
 
-@pytest.mark.slow
 def test_a_sweep_composes_plain_choices_once_and_each_preset_once(
     compositions: list[Sequence[str]], launched: list[tuple[str, str]]
 ) -> None:
@@ -158,7 +152,6 @@ def test_a_sweep_composes_plain_choices_once_and_each_preset_once(
     ]  # fmt: skip
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("launched")
 def test_a_sweep_leaves_what_was_asked_for(folder: Path) -> None:
     assert main(["run", "-m", "problem=none", "seed=0,1", "rounds=2", "hydra.sweep.dir=sweep"]) == 0
@@ -167,7 +160,6 @@ def test_a_sweep_leaves_what_was_asked_for(folder: Path) -> None:
     assert (left.hydra.mode, left.hydra.sweep.dir, left.rounds) == ("MULTIRUN", "sweep", 2)
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("given", "said"),
     [
@@ -206,7 +198,6 @@ def test_settings_of_hydra_take_effect_or_are_rejected(
     assert not list(folder.iterdir())
 
 
-@pytest.mark.slow
 def test_hydra_names_folders_and_takes_values_from_an_experiment(folder: Path, launched: list[tuple[str, str]]) -> None:
     (folder / "conf/experiment").mkdir(parents=True)
     (folder / "conf/experiment/mine.yaml").write_text(
@@ -221,14 +212,12 @@ def test_hydra_names_folders_and_takes_values_from_an_experiment(folder: Path, l
     assert (folder / "there/multirun.yaml").exists()
 
 
-@pytest.mark.repeats
 def test_a_setting_that_only_the_swept_choices_have(launched: list[tuple[str, str]]) -> None:
     given = ["strategy=fedbuff,fedasync", "strategy.max_staleness=3", "out=sweep"]
     assert main(["run", "-m", "problem=none", *given]) == 0
     assert [name for name, _ in launched] == ["fedbuff", "fedasync"]
 
 
-@pytest.mark.slow
 def test_members_run_are_resumed_and_left_alone_under_other_launchers(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -246,7 +235,6 @@ def test_members_run_are_resumed_and_left_alone_under_other_launchers(
     assert not (folder / "other").exists()
 
 
-@pytest.mark.slow
 def test_a_preset_has_a_row_of_its_own_beside_the_configuration_that_it_stands_for(folder: Path) -> None:
     sweep = ["run", "-m", "problem=none", "rounds=1", "server=momentum", "out=sweep"]
     assert main([*sweep, "strategy=fedavg"]) == 0
@@ -254,8 +242,6 @@ def test_a_preset_has_a_row_of_its_own_beside_the_configuration_that_it_stands_f
     assert set(as_groups(folder / "sweep")) == {"fedavg", "fedavgm"}
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("plugins", [["sweeper"], ["launcher"], ["sweeper", "launcher"]])
 def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins: list[str], folder: Path) -> None:
     basic = [f"hydra/{name}=basic" for name in plugins]
@@ -264,7 +250,6 @@ def test_no_member_runs_before_all_are_checked_under_hydras_own_plugins(plugins:
     assert not (folder / "sweep").exists()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
 @pytest.mark.parametrize(
     "words", ["problem=none strategy=fedadam server=plain", "problem=regression data=temperatures clients=4 cohort=2"]
@@ -287,7 +272,6 @@ def test_hydras_directory_of_a_run_is_ours(folder: Path) -> None:
 # ---- what is shown ---------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
 @pytest.mark.usefixtures("launched")
 def test_the_terminal_says_which_member_is_composed_and_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
@@ -325,7 +309,6 @@ def test_a_glob_is_every_choice_that_it_matches(folder: Path) -> None:
     assert expand(["strategy=glob([fed*,sc*],exclude=*_m*)"]) == [[f"strategy={name}"] for name in some]
 
 
-@pytest.mark.repeats
 def test_a_sweep_over_a_glob_has_a_member_for_each_choice(launched: list[tuple[str, str]]) -> None:
     assert main(["run", "-m", "problem=none", "strategy=glob([fedprox*,fedy*])", "seed=0,1", "out=sweep"]) == 0
     names = [name for name in sorted(choices("strategy", Path.cwd())) if name.startswith(("fedprox", "fedy"))]

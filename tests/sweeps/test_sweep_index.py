@@ -45,7 +45,6 @@ def finished(path: Path, time: float, distance: float) -> None:
 # ---- the table -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_index_holds_the_numbers_of_every_members_records(folder: Path) -> None:
     sweep = ["run", "-m", *QUICK, "strategy=fedavg,fedbuff", "seed=range(1)", "local.lr=0.2", "out=sweep"]
     assert main(sweep) == 0
@@ -70,7 +69,6 @@ def test_index_holds_the_numbers_of_every_members_records(folder: Path) -> None:
     assert both.loc["fedbuff", ["local.lr", "cohort", "status"]].tolist() == [0.2, 2, "complete"]
 
 
-@pytest.mark.repeats
 def test_index_is_whole_while_members_are_waiting_running_or_failed(folder: Path) -> None:
     index = Index(folder, ["strategy=fedavg", "seed=0,1,2", "pool.group=3", "hydra.verbose=true", "out=x"])
     for seed in range(4):
@@ -197,7 +195,6 @@ def test_screen_counts_what_is_done_running_failed_and_waiting() -> None:
     assert "50%" in shown  # of both a and the whole: 2.5 of 5
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("width", [60, 80, 200])
 def test_screen_says_what_counts_whatever_the_width(width: int) -> None:
     stream = io.StringIO()
@@ -236,8 +233,6 @@ def test_screen_is_quiet_in_a_pipe() -> None:
     assert stream.getvalue() == ""
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_sweep_on_a_terminal_shows_all_of_it_and_lines_of_members_whole(folder: Path) -> None:
     chunks: list[bytes] = []
 

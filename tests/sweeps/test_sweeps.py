@@ -112,8 +112,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         sys.modules.pop(name, None)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_member_that_fails_or_dies_takes_no_other_down_and_the_rest_is_not_run_again(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -187,13 +185,10 @@ def held(folder: Path, *arguments: str, spawns: bool = False) -> Iterator[subpro
         (folder / "hold").unlink()
 
 
-@pytest.mark.slow
 def test_an_interrupted_sweep_goes_on_where_it_was(folder: Path) -> None:
     interrupt_and_continue(folder, spawns=False)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_an_interrupted_sweep_of_spawned_members_goes_on_where_it_was(folder: Path) -> None:
     interrupt_and_continue(folder, spawns=True)
 
@@ -240,7 +235,6 @@ def test_only_a_second_ctrl_c_kills_members() -> None:
     assert acted == ["terminate", "kill"]
 
 
-@pytest.mark.slow
 def test_a_sweep_survives_signals_to_all_its_processes_while_it_starts(folder: Path) -> None:
     fork_server().stop()
     server = fork_server()
@@ -250,7 +244,6 @@ def test_a_sweep_survives_signals_to_all_its_processes_while_it_starts(folder: P
     assert fork_server() is server
 
 
-@pytest.mark.slow
 def test_a_spawned_member_survives_signals_while_it_imports(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def start_and_signal(*arguments: Any) -> Any:
         process = start_process(*arguments)
@@ -284,14 +277,12 @@ def test_a_folder_that_cannot_be_written_to_is_one_line(folder: Path, capsys: py
     assert capsys.readouterr().err == "fedsim: /dev/null/sweep/index.parquet: cannot be written: Not a directory\n"
 
 
-@pytest.mark.slow
 def test_a_member_whose_code_exits_has_failed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=exits", "out=sweep"]) == 1
     assert "0: its process exited before the run ended" in capsys.readouterr().err
     assert pd.read_csv("sweep/index.csv")["status"].tolist() == ["failed"]
 
 
-@pytest.mark.slow
 def test_lists_and_tables_name_a_failed_run(folder, capsys):
     assert main(["run", "-m", *QUICK[:4], "strategy=faulty", "strategy.how=raises,well", "out=sweep"]) == 1
     capsys.readouterr()
@@ -352,8 +343,6 @@ def test_a_member_that_another_process_starts_during_its_check_is_waited_for(
     others[0].close()
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_a_sweep_that_is_started_twice_runs_every_member_once(folder: Path) -> None:
     sweep = command("run", "-m", "-j", "1", *QUICK[:3], "rounds=300", "seed=range(6)", "out=sweep")
     both = [subprocess.Popen(sweep, stdout=subprocess.PIPE, text=True) for _ in range(2)]
@@ -377,9 +366,7 @@ def unlocked(member: Path) -> bool:
     return True
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("spawns", [pytest.param(False, marks=pytest.mark.long), True])
-@pytest.mark.long
+@pytest.mark.parametrize("spawns", [False, True])
 def test_members_save_themselves_when_the_sweep_is_killed_and_the_next_one_goes_on(folder: Path, spawns: bool) -> None:
     sweep = ["run", "-m", "-j", "2", *HELD, "seed=0,1", "out=sweep"]
     members = [folder / f"sweep/seed{seed}" for seed in (0, 1)]

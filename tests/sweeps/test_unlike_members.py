@@ -29,7 +29,6 @@ def strategies() -> dict[str, str]:
     return {each.parent.name: fedsim.load(each.parent).manifest["strategy"] for each in Path().glob("r/*/config.yaml")}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
@@ -44,7 +43,7 @@ def test_a_member_leaves_out_what_it_has_no_use_for(words: str, expected: list[s
     assert list(dict.fromkeys(" ".join(each).partition("=")[2] for each in members)) == expected
 
 
-@pytest.mark.parametrize("command", [SWEEP, pytest.param(BASIC, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("command", [SWEEP, BASIC])
 def test_a_sweep_runs_each_distinct_member_once(command: list[str], caplog: pytest.LogCaptureFixture) -> None:
     size = len(command[2]) // 3  # a warning is given once per process
     assert main([*command, "strategy=fedavg,fedbuff", f"strategy.buffer_size={size},9"]) == 0
@@ -52,8 +51,6 @@ def test_a_sweep_runs_each_distinct_member_once(command: list[str], caplog: pyte
     assert f"strategy=fedavg ignores strategy.buffer_size={size}." in caplog.text
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -67,8 +64,7 @@ def test_errors_remain_and_name_the_method(words: str, said: str, capsys: pytest
     assert not Path("r").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("command", [SWEEP, pytest.param(BASIC, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("command", [SWEEP, BASIC])
 def test_other_methods_are_added_to_a_folder_once(command: list[str]) -> None:
     methods = ["strategy=fedavg", "strategy=fedbuff local.lr=0.02", "server=adam"]
     for words in (*methods, methods[1]):
@@ -93,7 +89,6 @@ def test_the_index_keeps_texts_as_text_and_list_shows_who_waits(capsys: pytest.C
     assert capsys.readouterr().out == "r/-first: waiting\n1 run: 1 waiting\n"
 
 
-@pytest.mark.slow
 def test_a_tracker_that_fails_in_a_member_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     Path("conf/tracker").mkdir(parents=True)
     Path("conf/tracker/broken.yaml").write_text("_target_: broken_tracker.Broken\n")

@@ -89,7 +89,6 @@ def test_second_eigenvalues_in_closed_form() -> None:
     assert second_eigenvalue(torch.ones(1, 1)) == 0
 
 
-@pytest.mark.repeats
 def test_a_pull_is_the_plain_mean_with_random_other_models(monkeypatch: pytest.MonkeyPatch) -> None:
     steps = [Pull(2.3).mixing_matrix(12, Randomness(1)("graph", step)).numpy() for step in range(200)]
     taken = np.array([np.count_nonzero(each, axis=1) - 1 for each in steps])

@@ -122,7 +122,6 @@ METHODS: dict[str, tuple[Any, Any, dict[str, float], Loss]] = {
 }
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(
     "features",
     ["", "adam", "sam norm", "scaffold", "norm", "norm local", "norm private", "private scaffold sam"],
@@ -145,7 +144,6 @@ def test_a_method_is_the_plain_loop(method: str, features: str) -> None:
     assert difference(expected, module.state_dict()) > 0.01
 
 
-@pytest.mark.repeats
 def test_moon_adds_its_term_to_the_loss_of_the_users_rule() -> None:
     def both(model: Any, *others: Any) -> Tensor:
         x, y = others[2:]
@@ -176,8 +174,6 @@ RULES: dict[str, Callable[..., fedsim.LocalSGD]] = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("rule", RULES)
 def test_the_problems_loss_changes_no_rule(rule: str) -> None:
     local = RULES[rule](batch_size=4, steps=3)
@@ -186,7 +182,6 @@ def test_the_problems_loss_changes_no_rule(rule: str) -> None:
     assert difference(plain.model, hooked.model) < 1e-10
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("more", [{}, {"class_weights": [1.0, 2.0, 0.5], "label_smoothing": 0.1}])
 def test_without_their_terms_the_methods_are_fedavg(more: dict[str, Any]) -> None:
     """With dropout and BatchNorm, and with a last batch of one example."""
@@ -217,7 +212,6 @@ def test_fedlc_ends_at_the_logits_that_undo_its_margins() -> None:
     torch.testing.assert_close(bias.diff(), (counts.log() + 2 * counts**-0.25).diff())
 
 
-@pytest.mark.oracle
 def test_fedlc_with_one_logit_is_fedlc_with_their_difference() -> None:
     class TwoLogits(nn.Module):
         def forward(self, logit: Tensor) -> Tensor:
@@ -236,7 +230,6 @@ def hooked(function: Callable[[Any, Any, Any], Any], **settings: Any) -> fedsim.
     return rule
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("sent", [False, True])
 def test_a_penalty_on_parameters_is_fedprox(sent: bool) -> None:
     class Sending(FedAvg):
@@ -274,7 +267,6 @@ def test_the_state_is_kept_between_steps_and_tasks() -> None:
     assert seen == [[ROUNDS * 7, ROUNDS * 1], [ROUNDS * 9, ROUNDS * 3], [ROUNDS * 12, ROUNDS * 3]]
 
 
-@pytest.mark.slow
 def test_the_previous_model_under_lora_contains_the_adapters() -> None:
     """The server's model is the last one of the only client."""
 
@@ -309,7 +301,6 @@ class FunctionalDropout(nn.Module):
         return nn.functional.dropout(x) if self.training else x
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "layers",
     [
@@ -337,7 +328,6 @@ def test_features_have_the_dropout_before_the_head_unless_the_rule_leaves_it_out
     assert any(are_dropped)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("layer", [None, "body"])
 @pytest.mark.parametrize("has_dropout", [False, True])
 def test_features_before_dropout_can_be_read_after_the_loss(layer: str | None, has_dropout: bool) -> None:
@@ -356,7 +346,6 @@ def test_features_before_dropout_can_be_read_after_the_loss(layer: str | None, h
     assert difference(*(simulate(FedAvg(each), problem_of(module)).model for each in rules)) < 1e-12
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_torchscript_has_a_loss_and_no_features() -> None:
     module = torch.jit.script(network())
@@ -391,13 +380,12 @@ class TiedHead(nn.Module):
         return outputs
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     ("model", "width"),
     [
         (Cnn(), 512),
         (GeneratedMlp(hidden=5, embedding=2, units=2), 5),
-        pytest.param(ResNet18Gn(), 512, marks=pytest.mark.slow),
+        (ResNet18Gn(), 512),
         (HeadFirst, 4),
         (TiedHead, 7),
     ],
@@ -414,7 +402,6 @@ def test_features_are_the_input_of_the_head(model: Any, width: int) -> None:
     assert done.summary["updates"] == 1
 
 
-@pytest.mark.repeats
 def test_other_models_are_not_mixed_up_with_the_current_one_in_bfloat16() -> None:
     """Autocast keeps its conversions of parameters, whose values the other models replace."""
 
@@ -431,14 +418,9 @@ def test_other_models_are_not_mixed_up_with_the_current_one_in_bfloat16() -> Non
 
 
 WITH_LOCAL = [each for each in STRATEGIES if "local" in parameters(f"fedsim.strategies.{each}", "")]
-QUICK = ("fedbuff", "dfedavg", "fedadmm", "fzoos", "lora", "scaffold_m")
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    "name", [each if each.startswith(QUICK) else pytest.param(each, marks=pytest.mark.slow) for each in WITH_LOCAL]
-)
+@pytest.mark.parametrize("name", WITH_LOCAL)
 def test_every_strategy_follows_the_loss(name: str) -> None:
     """Twice the loss by the hook is twice the loss by the problem, also for methods without gradients."""
 
@@ -536,7 +518,6 @@ DIGITS = ("problem=classification", "data=digits", "model.hidden=[8]", "model.ba
 SAMPLED = (*DIGITS, "clients=4", "cohort=2", "rounds=5", "eval_every=5")
 
 
-@pytest.mark.slow
 def test_a_resumed_run_has_the_previous_models(tmp_path: Path) -> None:
     settings, instants = (*SAMPLED, "problem.private=head", "problem.client_test=0.2"), list[Any]()
     whole = run("moon", *settings, out=tmp_path / "whole", observer=instants.append)
@@ -548,16 +529,13 @@ def test_a_resumed_run_has_the_previous_models(tmp_path: Path) -> None:
     assert hashes(resumed) == hashes(whole)
 
 
-@pytest.mark.repeats
-@pytest.mark.parametrize("name", ["moon", pytest.param("fedlc", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["moon", "fedlc"])
 def test_a_deployment_is_the_simulation(name: str, tmp_path: Path) -> None:
     speeds = (0.25, 0.625, 1.125)
     grid = grid_of(tmp_path, f"strategy={name}", *DIGITS, "cohort=2", "rounds=4", "local.lr=0.1", speeds=speeds)
     assert difference(deployed(grid).model, simulated(grid, speeds).model) <= 1e-6
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_ray_gives_the_same_bits(tmp_path: Path) -> None:
     for name in METHODS:
@@ -565,7 +543,6 @@ def test_ray_gives_the_same_bits(tmp_path: Path) -> None:
         assert hashes(remote) == hashes(run(name, *SAMPLED, out=tmp_path / name))
 
 
-@pytest.mark.repeats
 def test_the_examples_of_the_how_to_are_the_methods() -> None:
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/extend.md").read_text(), re.S)
     (block,) = [each for each in blocks if "class Contrastive" in each]

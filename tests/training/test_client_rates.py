@@ -68,7 +68,6 @@ def test_each_client_has_its_rate_times_schedule_and_warmup(kind):
     torch.testing.assert_close(flat(done), by_a_loop(problem, lambda client, round: RATES[client] * factors[round]))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kind", [FedAvg, FedBuff])
 def test_a_run_with_rates_is_resumed_to_the_same_bits(kind, tmp_path):
     def simulate(**more):
@@ -100,7 +99,6 @@ def test_a_list_of_another_length_may_be_meant_as_a_grid():
         run(FedAvg(LocalSGD([0.1, 0.2])))
 
 
-@pytest.mark.slow
 def test_nodes_train_with_their_rates_and_the_warmup(tmp_path):
     words = "local.lr=[0.01,0,0.002]", "schedule.warmup=4"
     done = deployed(grid_of(tmp_path, *words))

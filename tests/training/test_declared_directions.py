@@ -91,7 +91,6 @@ DECLARED: dict[str, Callable[[], fedsim.Strategy]] = {
 }
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("name", DECLARED)
 def test_a_declared_direction_gives_the_bits_of_single_steps(
     name: str, calls: list[int], monkeypatch: pytest.MonkeyPatch
@@ -102,8 +101,6 @@ def test_a_declared_direction_gives_the_bits_of_single_steps(
     torch.testing.assert_close(fused, simulate(DECLARED[name]()), rtol=0, atol=0)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("inputs", range(96, 104))
 def test_the_step_uphill_has_these_bits_for_every_remainder_of_the_length(
     inputs: int, monkeypatch: pytest.MonkeyPatch
@@ -132,7 +129,6 @@ def declaring(declare: Callable[[Context], Any]) -> FedAvg:
     return FedAvg(Rule())
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "declare",
     [lambda ctx: Correction(0.1, plus=0.01), lambda ctx: Correction(ctx.lr, plus=torch.full_like(ctx.start, 0.01))],
@@ -186,15 +182,12 @@ OTHERS: dict[str, Callable[[], fedsim.Strategy]] = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", OTHERS)
 def test_other_code_in_a_step_switches_the_declaration_off(name: str, calls: list[int]) -> None:
     simulate(OTHERS[name]())
     assert not calls
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["direction", "counted_gradient"])
 def test_an_assigned_function_switches_it_off(name: str, calls: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     usual = getattr(ScaffoldSteps, name)
@@ -224,8 +217,6 @@ class Helped(WithHelper):
         return Correction(0.5)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["inherited", "static", "of_class"])
 def test_an_override_of_any_kind_of_helper_switches_it_off(name: str, calls: list[int]) -> None:
     simulate(FedAvg(type("Signed", (Helped,), {name: staticmethod(torch.sign)})()))
@@ -244,7 +235,6 @@ class StatedOnce(fedsim.CorrectedSGD):
         return Correction(0.5, plus=0.01 * ctx.start)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("method", [FedAvg, FedADMM, ScaffoldMomentum, FedAvgMomentumVR])
 def test_a_formula_that_is_stated_once_acts_also_inside_another_correction(method, calls):
     once = simulate(method(StatedOnce()))
@@ -252,7 +242,6 @@ def test_a_formula_that_is_stated_once_acts_also_inside_another_correction(metho
     torch.testing.assert_close(once, simulate(method(Pushed())), rtol=0, atol=0)
 
 
-@pytest.mark.repeats
 def test_a_correction_may_depend_on_the_step():
     class Stopping(fedsim.CorrectedSGD):
         def corrected_by(self, ctx):
@@ -261,7 +250,6 @@ def test_a_correction_may_depend_on_the_step():
     torch.testing.assert_close(simulate(FedAvg(Stopping(steps=9))), simulate(FedAvg(LocalSGD(steps=5))))
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(("scale", "differs"), [(1 / 3, False), (0.333, True)])
 def test_the_trial_tells_another_formula_from_another_rounding(scale, differs, caplog):
     class Third(LocalSGD):
@@ -275,7 +263,6 @@ def test_the_trial_tells_another_formula_from_another_rounding(scale, differs, c
     assert ("Third.as_correction gives other steps" in caplog.text) == differs
 
 
-@pytest.mark.repeats
 def test_a_subclass_can_skip_the_correction_of_an_included_rule():
     class Skipping(DynamicSteps):
         def direction(self, ctx, x, batch):

@@ -48,7 +48,6 @@ def by_torch(problem: Any, client: int) -> Tensor:
     return torch.nn.utils.parameters_to_vector(module.parameters()).detach() - problem.initial()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("engine", ENGINES)
 def test_each_engine_leaves_out_the_last_batch(engine: str) -> None:
     made: Any = classification(*SIZES)
@@ -67,7 +66,6 @@ def test_each_engine_leaves_out_the_last_batch(engine: str) -> None:
         torch.testing.assert_close(checked(result).payload["delta"], by_torch(problem, client), rtol=0, atol=1e-6)
 
 
-@pytest.mark.repeats
 def test_the_clock_counts_whole_batches_and_small_clients_are_announced(caplog: pytest.LogCaptureFixture) -> None:
     strategy = FedAvg(fedsim.LocalSGD(batch_size=4, epochs=2, drop_last=True))
     run = fedsim.simulate(strategy, classification(*SIZES), stop=fedsim.Stop(rounds=1), clients=3, cohort=3)
@@ -91,7 +89,6 @@ def test_a_curriculum_trains_the_whole_batches_that_it_counts() -> None:
     assert (run.events["steps"][0], run.events["samples"][0]) == (15, 60)
 
 
-@pytest.mark.repeats
 def test_the_full_gradients_of_fedamd_have_all_examples() -> None:
     strategy = FedAMD(fedsim.LocalSGD(batch_size=4, drop_last=True))
     run = fedsim.simulate(strategy, classification(*SIZES), stop=fedsim.Stop(rounds=1), clients=3, cohort=3)

@@ -45,7 +45,6 @@ def trained(rule: FedRep, clients: int = 1, **more: Any) -> tuple[Tensor, Tensor
     return problem.layout.join(run.model), heads[0], problem.examples(0)
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize(("steps", "share", "of_head"), [(2, 10 / 11, 1), (5, 10 / 11, 4), (3, 0.1, 1), (6, 0.5, 3)])
 @pytest.mark.parametrize(
     ("settings", "kind", "arguments"),
@@ -70,7 +69,6 @@ def test_each_part_is_trained_as_by_a_new_optimizer_of_torch(
     torch.testing.assert_close((body, head), (vector(module[0]), vector(module[2])), rtol=0, atol=1e-12)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("optimizer", [LocalAdagrad(norm=True), MFAC(3, 0.1), AdaBelief()])
 def test_frozen_parameters_do_not_enter_norms_and_products(optimizer: Optimizer) -> None:
     rule = FedRep(0.01, None, steps=6, private_share=0.5, weight_decay=0.1, prox=0.5, optimizer=optimizer)
@@ -87,7 +85,6 @@ def test_frozen_parameters_do_not_enter_norms_and_products(optimizer: Optimizer)
     torch.testing.assert_close((body, head), (vector(module[0]), vector(module[2])), rtol=0, atol=1e-12)
 
 
-@pytest.mark.repeats
 def test_a_single_step_trains_both_parts() -> None:
     body, head, (x, y) = trained(FedRep(batch_size=None))
     module = network()
@@ -103,7 +100,6 @@ class FirstGradient(Optimizer):
         return gradient + memory.setdefault("first", gradient)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings", [{"momentum": 0.9}, *({"optimizer": each} for each in (AdamW(), MKOR(), FirstGradient()))]
 )

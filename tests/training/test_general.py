@@ -55,7 +55,6 @@ WRITTEN: list[tuple[Callable[[], nn.Module], tuple[int, ...]]] = [
 ]
 
 
-@pytest.mark.repeats_except(3)
 @pytest.mark.parametrize(("make", "shape"), WRITTEN, ids=["odd", "first relu", "mlp", "lenet", "cnn"])
 @pytest.mark.parametrize("size", [1, 7])
 def test_derivatives_written_down_are_those_of_autograd(
@@ -125,7 +124,6 @@ MODELS: list[tuple[Any, tuple[int, ...]]] = [
 ]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("model", "shape"), MODELS, ids=["lenet", "cnn", "resnet", "lstm"])
 @pytest.mark.parametrize("rule", RULES, ids=["plain", "momentum"])
 def test_a_task_is_the_loop_anybody_would_write(model: Model, shape: tuple[int, ...], rule: LocalSGD) -> None:
@@ -145,7 +143,6 @@ def test_a_task_is_the_loop_anybody_would_write(model: Model, shape: tuple[int, 
     torch.testing.assert_close(deltas(problem, rule, 3)[0], expected, rtol=1e-4, atol=2e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "shape"), [*MODELS, (odd, (2, 10, 12))], ids=["lenet", "cnn", "resnet", "lstm", "odd"]
 )
@@ -183,7 +180,6 @@ def test_how_a_vector_lies_in_memory_does_not_show(model: Any, shape: tuple[int,
         assert torch.equal(other, x)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("model", [odd, lambda: nn.Sequential(Twice(), odd())], ids=["written", "autograd"])
 def test_two_gradients_of_one_step_share_their_noise_and_two_steps_do_not(model: Any) -> None:
     seen: list[Tensor] = []
@@ -217,7 +213,6 @@ def test_a_step_takes_the_rate_that_the_rule_has_set() -> None:
     assert torch.equal(halved, deltas(problem, LocalSGD(lr=0.05, batch_size=6), 1)[0])
 
 
-@pytest.mark.repeats
 def test_the_kind_of_model_decides_how_it_is_trained() -> None:
     rules = {"train": RULES[0]}
     for model, shape in MODELS[:2]:
@@ -233,7 +228,6 @@ def test_the_kind_of_model_decides_how_it_is_trained() -> None:
 # ---- precision and compile -------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_bfloat16_is_close_to_float32_learns_and_differs() -> None:
     plain, rounded = (prepared(LeNet(), (1, 16, 16), 30, precision=each) for each in ("float32", "bfloat16"))
     x, batch = plain.initial(), torch.arange(30)
@@ -258,7 +252,6 @@ def _loss(problem: Classification, x: Tensor) -> float:
         return float(cross_entropy(module.module(images), labels))
 
 
-@pytest.mark.slow
 def test_chains_leave_the_fast_path_for_other_precisions() -> None:
     assert prepared(nn.Linear(4, 3), (4,), 3).chain() is not None
     assert prepared(nn.Linear(4, 3), (4,), 3, precision="bfloat16").chain() is None
@@ -277,11 +270,9 @@ def test_settings_that_cannot_work_are_one_clear_line(monkeypatch: pytest.Monkey
         Classification(compile=True)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     not any(map(shutil.which, ("g++", "clang++"))), reason="no C++ compiler; on Debian, `apt-get install g++`"
 )
-@pytest.mark.long
 def test_a_compiled_model_trains_as_it_does_otherwise_whatever_came_before() -> None:
     plain, compiled = (prepared(Mlp(5), (1, 4, 4), 11, 5, 1, compile=each) for each in (False, True))
     rule = LocalSGD(lr=0.1, batch_size=4)

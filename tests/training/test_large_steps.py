@@ -37,7 +37,6 @@ class StepByStep(LocalSGD):
         return x
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.LayerNorm])
 @pytest.mark.parametrize("terms", [{}, {"momentum": 0.9}, {"momentum": 0.5, "weight_decay": 0.01, "prox": 0.3}])
 def test_steps_in_pieces_have_the_bits_of_whole_steps(
@@ -74,7 +73,6 @@ def trained(strategy, norm, private="none", make=fedsim.Classification, **more):
 
 
 @pytest.mark.skipif(not instruction_sets(), reason="the C kernel is not available")
-@pytest.mark.oracle
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.LayerNorm])
 @pytest.mark.parametrize("name", METHODS)
 def test_so_do_steps_in_c(name, norm, monkeypatch):
@@ -116,7 +114,6 @@ METHODS_WITH_CLIPPING = {
 }
 
 
-@pytest.mark.oracle
 @pytest.mark.parametrize("kernel", ["auto", "torch"])
 @pytest.mark.parametrize("name", METHODS_WITH_CLIPPING)
 def test_clipped_steps_have_the_bits_of_the_formulas(name, kernel, monkeypatch):
@@ -132,14 +129,12 @@ def test_clipped_steps_have_the_bits_of_the_formulas(name, kernel, monkeypatch):
     assert (makers[-1] is makers[-2]) == (name not in ("sam", "own direction"))  # the steps share their vectors
 
 
-@pytest.mark.repeats
 def test_a_tensor_as_a_factor_gets_the_steps_of_a_small_model(monkeypatch):
     expected = trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm)
     monkeypatch.setattr(contexts, "LARGE", 256)
     torch.testing.assert_close(trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm), expected, rtol=0, atol=0)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", ["fedprox", "feddyn", "scaffold_m"])
 def test_private_layers_and_private_examples_get_the_steps_of_a_small_model(name, monkeypatch):
     def both():
@@ -156,7 +151,6 @@ class Halved(fedsim.Classification):
         return super().gradient(*given) / 2
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("make", [Halved, partial(fedsim.Classification, micro_batch=2)])
 def test_own_gradients_and_micro_batches_get_the_steps_of_a_small_model(make, monkeypatch):
     expected = trained(FedAvg(EXTRAS), nn.BatchNorm1d, make=make)

@@ -30,7 +30,6 @@ from fedsim.training.trainer import GroupTrainer
 # ---- against torch.optim -------------------------------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("momentum", "weight_decay"), [(0.0, 0.0), (0.9, 0.0), (0.0, 0.01), (0.9, 0.01)], ids=lambda value: str(value)
 )
@@ -167,7 +166,6 @@ def test_a_fraction_of_an_epoch_is_rounded_up_to_whole_steps() -> None:
     assert steps_of(LocalSGD(epochs=1e-12), 30) == [1]
 
 
-@pytest.mark.repeats
 @given(st.integers(1, 999), st.integers(1, 300), st.integers(1, 20))
 @settings(deadline=None)
 def test_steps_of_any_decimal_epochs_are_rounded_up_exactly(hundredths: int, samples: int, size: int) -> None:
@@ -242,7 +240,6 @@ def batches(rule: LocalSGD, samples: int, steps: int, client: int = 0, nth: int 
     return problem.seen
 
 
-@pytest.mark.repeats
 @given(st.integers(0, 60), sizes, st.integers(0, 40))
 @settings(deadline=None)
 def test_examples_counts_exactly_what_the_batches_hold(samples: int, size: int | None, steps: int) -> None:
@@ -252,7 +249,6 @@ def test_examples_counts_exactly_what_the_batches_hold(samples: int, size: int |
     assert rule.examples(np.array([steps]), np.array([samples])).tolist() == [sum(map(len, handed_out))]
 
 
-@pytest.mark.repeats
 @given(st.integers(1, 60), sizes, st.integers(1, 4))
 @settings(deadline=None)
 def test_every_epoch_sees_each_example_once(samples: int, size: int | None, epochs: int) -> None:
@@ -295,7 +291,6 @@ WRONG = [
 ]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("name", "value"), WRONG, ids=lambda value: str(value)[:12])
 def test_a_wrong_setting_is_refused_in_one_line_with_its_name(name: str, value: object) -> None:
     for make in (lambda: LocalSGD(**{name: value}), lambda: LocalSGD().replace(**{name: value})):

@@ -80,7 +80,6 @@ def alone(rate: float, steps: int) -> list[float]:
 # ---- closed forms and reductions -----------------------------------------------------------------
 
 
-@pytest.mark.oracle
 def test_ditto_ends_at_its_closed_form() -> None:
     w, own = ends(Ditto(0.1, steps=1, pull=2.0), 400)
     assert w == pytest.approx((A * B).sum() / A.sum())
@@ -88,7 +87,6 @@ def test_ditto_ends_at_its_closed_form() -> None:
     np.testing.assert_allclose([w, *own], [4.285714, 2.857143, 3.642857, 5.428571], atol=1e-6)
 
 
-@pytest.mark.oracle
 def test_pfedme_ends_at_its_closed_form() -> None:
     w, own = ends(PFedMe(0.2, steps=1, pull=2.0, inner_steps=30, inner_lr=0.15), 150)
     h = 2 * A / (A + 2)
@@ -99,7 +97,6 @@ def test_pfedme_ends_at_its_closed_form() -> None:
     assert first == pytest.approx(0.2 * (h * B).mean())  # a factor of the step does not change where it ends
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Ditto(0.05, steps=3, pull=0.0), APFL(0.05, steps=3, share=1.0)])
 def test_without_a_pull_the_personal_models_are_those_of_local_training(rule: LocalSGD) -> None:
     np.testing.assert_allclose(ends(rule, 4)[1], alone(0.05, 12))
@@ -110,7 +107,6 @@ def test_a_mixture_without_a_local_part_is_the_clients_copy_of_the_shared_model(
     np.testing.assert_allclose(ends(APFL(0.05, steps=3, share=0.0), 4)[1], B + (1 - 0.05 * A) ** 3 * (before - B))
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("rule", [Ditto, APFL])
 def test_the_shared_model_is_that_of_fedavg(rule: Any) -> None:
     settings: dict[str, Any] = {"lr": 0.05, "steps": 3, "momentum": 0.5}
@@ -149,8 +145,6 @@ RULES = [
 ]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("strategy", [FedBuff, Scaffold])
 @pytest.mark.parametrize("rule", RULES, ids=lambda each: type(each).__name__)
 def test_no_grouping_shows(rule: LocalSGD, strategy: Any) -> None:
@@ -161,7 +155,6 @@ def test_no_grouping_shows(rule: LocalSGD, strategy: Any) -> None:
     assert hashes(run(8)) == hashes(run(1))
 
 
-@pytest.mark.repeats
 def test_personal_models_are_evaluated_on_the_clients_examples_and_cost_their_gradients() -> None:
     problem, seconds = fedsim.Classification(client_test=0.2), plain_system(ConstantCompute(1.0))
     rules = {1: LocalSGD(steps=3), 2: Ditto(steps=3), 5: PFedMe(steps=3)}
@@ -208,7 +201,6 @@ def growing(**settings: Any) -> fedsim.Run:
     return simulate(FedAvg(rule), small(), system, stop=Stop(rounds=3), clients=6, cohort=3)
 
 
-@pytest.mark.repeats
 def test_with_epochs_larger_steps_leave_the_time_of_a_task_as_it_is() -> None:
     usual = simulate(
         FedAvg(LocalSGD(batch_size=5)), small(), plain_system(ConstantCompute(1.0)), stop=Stop(rounds=3), clients=6,
@@ -311,7 +303,6 @@ def test_a_curriculum_of_all_examples_is_plain_sgd() -> None:
         assert hashes(plain) == hashes(curriculum)
 
 
-@pytest.mark.repeats
 def test_a_teacher_may_be_a_file_and_sorting_takes_time(tmp_path: Path) -> None:
     file = tmp_path / "teacher/model.safetensors"
     teacher = simulate(FedAvg(), small(6), clients=1, cohort=1, stop=Stop(rounds=2), out=file.parent).model
@@ -372,7 +363,6 @@ def test_a_linear_model_trains_and_is_tested_on_the_worst_examples_within_the_ra
     assert 0 < run.metrics.robust_accuracy.iloc[-1] < run.metrics.accuracy.iloc[-1]
 
 
-@pytest.mark.slow
 def test_hostile_examples_teach_resistance() -> None:
     def run(rule: LocalSGD) -> fedsim.Run:
         problem = fedsim.Classification(model=Logistic(), partition=Iid())

@@ -29,7 +29,6 @@ def step(rule, layer=nn.GELU, **more):
     return torch.cat([(run.model[name].double() - each).flatten() for name, each in model.state_dict().items()])
 
 
-@pytest.mark.repeats
 def test_clipped_steps_have_their_length():
     assert step(fedsim.LocalSGD(lr=1, clip=1)).norm() == pytest.approx(1, rel=1e-5)
     assert step(fedsim.LocalSGD(lr=1), privacy=ExampleNoise(clip=1, noise_multiplier=0)).norm() == pytest.approx(
@@ -37,7 +36,6 @@ def test_clipped_steps_have_their_length():
     )
 
 
-@pytest.mark.repeats
 def test_the_kernel_makes_the_same_step_uphill(monkeypatch):
     compiled = step(SAM(), nn.ReLU)
     monkeypatch.setattr(NativeEngine, "can_correct", lambda *_: False)

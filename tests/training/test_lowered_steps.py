@@ -34,7 +34,6 @@ def work(run):
     return sorted(run.events.query("outcome == 'applied'")[["client", "steps", "samples"]].to_numpy().tolist())
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("rule", [DeclaredTired, Tired])
 @pytest.mark.parametrize(("kind", "momentum"), [(FedAvg, 0), (FedNova, 0.5), (Scaffold, 0)])
 @pytest.mark.parametrize("path", PATHS)
@@ -51,7 +50,6 @@ def test_every_path_follows_the_rule(path, kind, momentum, rule, monkeypatch, ca
         assert lowered.summary["time"] == given.summary["time"]
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize("path", ["compiled", "stacks"])
 @pytest.mark.parametrize(("wanted", "made"), [(9, 3), (1.5, 2), (-1, 0)])
 def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
@@ -65,7 +63,6 @@ def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
     assert ("has raised ctx.steps" in caplog.text) == (wanted == 9)
 
 
-@pytest.mark.repeats
 def test_a_step_that_has_begun_counts():
     class Stopping(fedsim.LocalSGD):
         trains_at_dispatch = True
@@ -83,7 +80,6 @@ def test_a_method_that_needs_durations_names_the_declaration():
         FedAvg(DeclaredTired(), round=fedsim.Round(partial_work=0.5))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 def test_on_ray_also_with_the_warning_of_a_worker(monkeypatch, caplog):
     from fedsim.pool.ray import RayPool

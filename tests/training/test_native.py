@@ -310,7 +310,6 @@ def run(kernel: str, out: object = None) -> fedsim.Run:
     return fedsim.simulate(FedAvg(), pool=InlinePool(kernel=kernel), stop=fedsim.Stop(rounds=3), out=out)  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 def test_both_kernels_lead_to_one_model_and_the_manifest_says_which_it_was(tmp_path) -> None:
     runs = {kernel: run(kernel, tmp_path / kernel) for kernel in ("auto", "native", "torch")}
     torch.testing.assert_close(runs["native"].model, runs["torch"].model, rtol=0, atol=1e-5)
@@ -372,7 +371,6 @@ def test_double_precision_is_not_native_whatever_is_asked_for() -> None:
     assert [type(each) for each in trainer.engines] == [ClosedForm]
 
 
-@pytest.mark.slow
 def test_large_batches_on_large_layers_are_left_to_torch() -> None:
     data = Dataset(torch.randn(160, 784), torch.arange(160) % 3, torch.randn(2, 784), torch.zeros(2), 3)
     for width, batch, native in ((512, 64, True), (512, 80, False), (100, 80, True)):
@@ -386,7 +384,6 @@ def test_large_batches_on_large_layers_are_left_to_torch() -> None:
             torch.testing.assert_close(mine.payload["delta"], other.payload["delta"], rtol=0, atol=1e-5)
 
 
-@pytest.mark.repeats
 def test_wide_layers_and_large_batches_are_cut_into_pieces_whose_sums_are_right() -> None:
     chain = chain_of([2500, 130, 90, 11], ["relu", "tanh"], True, "cross_entropy", size=0.1)
     steps = some_steps([2], 999, [999, 700])
@@ -414,7 +411,6 @@ print(run.manifest["instruction_set"], run.manifest["model_sha256"], run.manifes
 """
 
 
-@pytest.mark.slow
 def test_a_whole_run_has_the_same_bits_on_an_older_instruction_set() -> None:
     known = fedsim.simulate(FedBuff(fedsim.LocalSGD(momentum=0.5)), stop=fedsim.Stop(rounds=4)).manifest
     older = {**os.environ, "ATEN_CPU_CAPABILITY": "avx2", "MKL_ENABLE_INSTRUCTIONS": "AVX2"}
@@ -424,7 +420,6 @@ def test_a_whole_run_has_the_same_bits_on_an_older_instruction_set() -> None:
     assert done == ["AVX2", known["model_sha256"], known["events_sha256"]]
 
 
-@pytest.mark.slow
 def test_the_doctor_finds_a_wrong_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.cli.kernel_checks.SECONDS", 1e-9)
     assert re.search(r"^the updates agree.*\n    MLP( +[\d.]+){3} +\de-0[4-9]\n    LeNet ", compared_with_torch(), re.S)

@@ -26,7 +26,7 @@ def results_of(program: Path, compiler: list[str], emulator: list[str]) -> dict[
     return {name: [line.split() for line in lines] for name, *lines in sections}
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.skipif(
     "avx2" not in instruction_sets() or not all(map(shutil.which, ("gcc", COMPILER, EMULATOR))),
     reason="needs AVX2, and Debian's gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user",

@@ -52,7 +52,6 @@ def pairs(low, high):
     return st.tuples(st.integers(low, high), st.integers(low, high))
 
 
-@pytest.mark.slow
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(
     size=st.integers(1, 3), channels=st.sampled_from([1, 2, 3, 6, 8, 17, 64, 65]), outputs=st.integers(1, 60),

@@ -156,7 +156,6 @@ def test_what_a_client_keeps_is_not_trained_in_place() -> None:
     assert_close(*by_both_kernels(FromOwn, state=True, **EXTRAS), **CLOSE)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("double", [True, False])
 @pytest.mark.parametrize("settings", [{}, EXTRAS])
 def test_rates_of_a_rules_own(double: bool, settings: dict[str, float]) -> None:
@@ -181,7 +180,6 @@ class Asking(LocalSGD):
         return ctx.grad(self.change(x), None if self.whole else batch)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize(
     ("change", "said"),

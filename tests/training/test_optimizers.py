@@ -12,7 +12,7 @@ import pytest
 import torch
 import yaml
 from support import TESTS, hashes, plain_system
-from support.every_strategy import QUICK
+from support.every_strategy import NAMES
 from support.local_steps import SEED, classification, curve, quadratic, steps_by_torch, train
 from support.small_runs import flat, small
 from torch import Tensor
@@ -58,7 +58,6 @@ from fedsim.training.engines import ClosedForm
 # ---- against torch.optim and published numbers ---------------------------------------------------
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize(
     ("optimizer", "penalty", "torchs", "settings"),
     [
@@ -217,8 +216,6 @@ def test_a_kept_optimizer_goes_on_where_the_last_task_ended(optimizer: Optimizer
     assert again.state == {}
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("optimizer", [*OPTIMIZERS, MKOR(momentum=0.5)], ids=lambda each: type(each).__name__)
 def test_no_grouping_shows(optimizer: Optimizer) -> None:
     def run(group: int) -> fedsim.Run:
@@ -240,9 +237,7 @@ class Centres(fedsim.Quadratic):
         self.curvature, self.centres = np.ones((3, 1)), np.array([[0.0], [1.0], [11.0]])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("keep", "rounds"), [(False, 400), (True, 1000)])
-@pytest.mark.long
 def test_adam_with_single_local_steps_finds_the_median_of_the_clients(keep: bool, rounds: int) -> None:
     """A first step has the length of the rate, however large the gradient is."""
 
@@ -259,7 +254,6 @@ def test_adam_with_single_local_steps_finds_the_median_of_the_clients(keep: bool
 # ---- under strategies, and from the command line -------------------------------------------------
 
 
-@pytest.mark.oracle
 def test_scaffold_stores_the_mean_of_the_gradients_under_any_optimizer() -> None:
     """So it reaches the optimum of unlike clients, where local Adagrad alone does not."""
 
@@ -287,9 +281,7 @@ def test_what_does_not_go_together_is_rejected(make: Any, line: str) -> None:
         make()
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("name", [name for name in QUICK if "diloco" not in str(name)])  # these have a schedule
+@pytest.mark.parametrize("name", [name for name in NAMES if "diloco" not in name])  # these have a schedule
 def test_every_strategy_takes_adam_and_other_rules_or_says_why_not(name: str) -> None:
     small = ["clients=5", "cohort=5", "rounds=2", "problem=quadratic", "schedule=linear"]
     config, chosen = compose_run([f"strategy={name}", *small], TESTS)
@@ -346,7 +338,6 @@ def test_both_are_groups_of_the_command_line(tmp_path: Path, capsys: pytest.Capt
         assert line in capsys.readouterr().err
 
 
-@pytest.mark.repeats
 def test_a_users_optimizer_may_draw_and_is_reproducible() -> None:
     class Noisy(Optimizer):
         def direction(self, gradient: Tensor, x: Tensor, memory: Any) -> Tensor:

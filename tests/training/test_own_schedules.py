@@ -151,7 +151,6 @@ def test_a_class_that_is_pickled_by_value_has_one_warmup():
     assert factors(pickle.loads(cloudpickle.dumps(Own(0.5, warmup=2)))) == [0.5, 0.5, 0.25]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("arguments", "share"), [("", 1), ("warmup=2", 0.5)])
 def test_autoreload_applies_an_edit(arguments, share, module, tmp_path, monkeypatch):
     from IPython.core.interactiveshell import InteractiveShell
@@ -177,13 +176,11 @@ def test_autoreload_applies_an_edit(arguments, share, module, tmp_path, monkeypa
         assert shell.user_ns["found"] == (factor * share,) * 2
 
 
-@pytest.mark.repeats
 def test_a_run_with_a_mixin_and_a_warmup_is_resumed(tmp_path):
     run = interrupted(lambda **more: simulate(Passing(0.5, warmup=4), **more), tmp_path, lambda sim: sim.round == 1)
     assert hashes(run) == hashes(simulate(ExponentialDecay(0.5, warmup=4)))
 
 
-@pytest.mark.repeats_except(2)
 @pytest.mark.parametrize(
     ("kind", "release", "is_marked"),
     [(Mixed, "0.9.0", True), (Passing, "0.9.0", True), (Replacing, "0.9.0", False), (Swapped, "0.9.0", False),

@@ -117,36 +117,23 @@ def assert_as_plain_loop(name: str, way: str, pool: Any = None, out: Path | None
         torch.testing.assert_close(probabilities, outputs.softmax(1), rtol=1e-4, atol=1e-5)
 
 
-def cases() -> list[Any]:
-    """All modules by all ways; the default tests have each module by one way."""
-    return [
-        pytest.param(name, way, marks=() if (row - column) % len(WAYS) == 0 else pytest.mark.slow)
-        for row, name in enumerate(MODULES)
-        for column, way in enumerate(WAYS)
-    ]
-
-
-@pytest.mark.repeats_except(1)
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(("name", "way"), cases())
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("name", MODULES)
 def test_a_module_is_trained_evaluated_and_applied_as_in_a_plain_loop(name: str, way: str) -> None:
     assert_as_plain_loop(name, way)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("way", ["sgd", "momentum", "own loss"])
 def test_sparse_gradients_train_as_in_a_plain_loop(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MODULES, "sparse", lambda: around(SparseShift()))
     assert_as_plain_loop("sparse", way)
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("name", ["assigned limit", "channels last"])
 def test_the_saved_model_is_that_of_a_plain_loop(name: str, tmp_path: Path) -> None:
     assert_as_plain_loop(name, "sgd", out=tmp_path / "run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 def test_the_engine_for_a_gpu_trains_a_module_as_a_plain_loop_or_leaves_it_to_autograd(name: str) -> None:
     seed, x, y = examples(name)
@@ -165,14 +152,12 @@ def test_the_engine_for_a_gpu_trains_a_module_as_a_plain_loop_or_leaves_it_to_au
                 torch.testing.assert_close(trained[key], each.detach(), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
 @pytest.mark.parametrize("name", ["global forward pre-hook", "spectral norm"])
 def test_a_worker_trains_a_module_as_a_plain_loop(name: str) -> None:
     assert_as_plain_loop(name, "sgd", RayPool(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 def test_a_module_keeps_its_gradient_on_the_way_to_a_worker(name: str) -> None:
     seed, x, y = examples(name)
@@ -184,7 +169,6 @@ def test_a_module_keeps_its_gradient_on_the_way_to_a_worker(name: str) -> None:
     assert torch.equal(sent.gradient(problem._initial.clone(), 0, None, 0), gradient)
 
 
-@pytest.mark.repeats
 def test_a_gradient_at_the_downloaded_model_does_not_change_what_the_update_refers_to() -> None:
     class Probing(LocalSGD):
         def begin(self, ctx: fedsim.Context) -> None:

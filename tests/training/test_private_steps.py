@@ -71,7 +71,6 @@ def trained(module, x, y, strategy=None, privacy=None, kind=Classification, **se
     return torch.cat([(run.model[name] - each).flatten() for name, each in module.state_dict().items()])
 
 
-@pytest.mark.oracle
 @pytest.mark.filterwarnings("ignore:Full backward hook")
 @pytest.mark.parametrize("name", ["chain", "convolution"])
 @pytest.mark.parametrize("clip", [0.1, 2.0])
@@ -91,7 +90,7 @@ def test_steps_without_noise_are_those_of_opacus(name, clip):
     torch.testing.assert_close(change, wanted.detach(), atol=1e-6, rtol=0)
 
 
-@pytest.mark.parametrize("name", ["chain", pytest.param("convolution", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["chain", "convolution"])
 def test_without_noise_and_clipping_it_is_gradient_descent(name):
     (x, y), module = examples(), MODULES[name]()
     gradient = torch.autograd.grad(functional.cross_entropy(module(x), y), [*module.parameters()])
@@ -99,8 +98,6 @@ def test_without_noise_and_clipping_it_is_gradient_descent(name):
     torch.testing.assert_close(change, -parameters_to_vector(gradient), atol=1e-6, rtol=0)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("name", MODULES)
 @pytest.mark.parametrize("size", [30.0, 1e30, float("nan")])
@@ -112,7 +109,6 @@ def test_one_example_moves_the_sum_by_at_most_the_clip(name, loss, size):
     assert float((with_it - without).norm()) <= 0.5 * (1 + 1e-4)
 
 
-@pytest.mark.repeats
 def test_the_gradient_of_the_augmented_example_is_clipped():
     module, image = MODULES["chain"](), torch.rand(1, 1, 4, 4)
     label, rule = torch.full((40,), 2), LocalSGD(lr=1, steps=1, batch_size=None)
@@ -126,8 +122,6 @@ def test_the_gradient_of_the_augmented_example_is_clipped():
     assert any(torch.allclose(change, each, atol=1e-6) for each in mixtures)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("loss", ["squared", "huber"])
 def test_an_outlier_of_a_regression_moves_the_sum_by_the_clip(loss):
     x, module = examples()[0].flatten(1), nn.Sequential(nn.Linear(16, 1))
@@ -136,8 +130,6 @@ def test_an_outlier_of_a_regression_moves_the_sum_by_the_clip(loss):
     assert float((with_it - without).norm()) == pytest.approx(0.5, rel=1e-4)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("more", [[], [nn.Dropout(0.1)]], ids=["stack", "loop"])
 @pytest.mark.parametrize("batch", [2, 8])
 def test_the_noise_has_the_stated_deviation_also_in_empty_batches(more, batch):
@@ -150,7 +142,6 @@ def test_the_noise_has_the_stated_deviation_also_in_empty_batches(more, batch):
     assert float((noisy - plain).std()) == pytest.approx(0.01 * 3 * 2 * 50 / batch, rel=0.04)  # six standard errors
 
 
-@pytest.mark.repeats
 def test_batches_are_poisson_and_are_divided_by_their_expected_size():
     """With one-hot inputs and clipped gradients, each weight counts how often its example was drawn."""
     n, batch, steps, drawn = 40, 2, 1500, []
@@ -172,7 +163,6 @@ def test_batches_are_poisson_and_are_divided_by_their_expected_size():
     assert float(taken.mean(dim=0).min()) > q / 2
 
 
-@pytest.mark.repeats
 def test_a_batch_above_the_padded_size_keeps_all_examples(monkeypatch):
     (x, y), module = examples(40), MODULES["chain"]()
     whole = trained(module, x, y)
@@ -181,7 +171,6 @@ def test_a_batch_above_the_padded_size_keeps_all_examples(monkeypatch):
     torch.testing.assert_close(change * 2 / 40, whole, atol=1e-6, rtol=0)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("merge", ["naive", "frozen_a", "stacked"])
 def test_lora_clips_the_gradient_of_its_adapters(merge):
     sent = []
@@ -203,8 +192,6 @@ def private_run(strategy, pool=None):
     )  # fmt: skip
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedBuff, Scaffold, LoRA, Moon])
 def test_the_bits_do_not_depend_on_the_groups(strategy):
     assert torch.equal(flat(private_run(strategy)), flat(private_run(strategy, InlinePool(group=1, kernel="torch"))))
@@ -282,8 +269,6 @@ CONSTRAINTS = {
 }
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", CONSTRAINTS)
 @pytest.mark.parametrize("settings", [{}, {"momentum": 0.5}, {"optimizer": AdamW()}], ids=["sgd", "momentum", "adam"])
 @pytest.mark.parametrize("more", [{}, {"micro_batch": 12}], ids=["vmap", "loop"])

@@ -25,7 +25,6 @@ from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.scaffold import ScaffoldSteps
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("momentum", "weight_decay", "rho"), [(0.0, 0.0, 0.3), (0.9, 0.01, 0.3), (0.0, 0.0, 5.0)])
 def test_both_gradients_are_of_one_batch_and_one_norm_spans_all_parameters(
     momentum: float, weight_decay: float, rho: float
@@ -89,7 +88,6 @@ def test_the_ascent_step_is_not_longer_than_rho_when_the_square_of_the_gradient_
     assert train(SAM.wrapping(Faint(lr=1.0), rho=0.1), quadratic(), 0, 1).payload["delta"].norm() <= 0.1
 
 
-@pytest.mark.repeats
 def test_without_an_ascent_step_it_is_sgd_to_the_bit() -> None:
     runs = [
         simulate(
@@ -109,8 +107,6 @@ def test_without_an_ascent_step_it_is_sgd_to_the_bit() -> None:
 # ---- in company ----------------------------------------------------------------------------------
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [FedAvg, FedBuff, AsyncFedAvg])
 def test_any_strategy_takes_it_and_no_grouping_shows(strategy: Any) -> None:
     def run(problem: fedsim.Problem, group: int | None) -> fedsim.Run:
@@ -124,7 +120,6 @@ def test_any_strategy_takes_it_and_no_grouping_shows(strategy: Any) -> None:
     torch.testing.assert_close(flat(stacked), flat(by_autograd), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.repeats
 def test_a_step_costs_the_time_of_two_gradients() -> None:
     for seconds in (ConstantCompute(1.0), Given(*[1.0] * 4)):
         for cohort in (1, 4):  # one task at a time is planned in another way
@@ -144,7 +139,6 @@ def test_a_step_costs_the_time_of_two_gradients() -> None:
             assert runs[0].events.samples.tolist() == runs[1].events.samples.tolist()  # each is worked through once
 
 
-@pytest.mark.repeats
 def test_weights_made_of_expected_times_know_what_a_step_costs() -> None:
     def weights(*rules: LocalSGD) -> list[list[float]]:
         made = []
@@ -199,7 +193,6 @@ def test_rules_can_be_combined_after_they_were_copied(monkeypatch: pytest.Monkey
     assert ScaffoldSteps.wrapping(SAM(rho=0.1)).gradients_per_step == 2
 
 
-@pytest.mark.repeats
 def test_from_the_command_line_under_an_asynchronous_server(tmp_path: Any, capsys: Any) -> None:
     small = ["problem=quadratic", "clients=6", "cohort=2", "rounds=3", f"out={tmp_path / 'run'}"]
     assert main(["run", "strategy=fedbuff", "local=sam", "local.rho=0.1", *small]) == 0

@@ -100,7 +100,6 @@ def assert_close(
 # ---- the numbers are autograd's ------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     sizes=st.lists(st.integers(1, 40), min_size=1, max_size=9),
@@ -128,7 +127,6 @@ def test_steps_are_those_of_autograd_for_any_shape_batch_and_mask(
     assert_close(made, rule, tasks(made, steps[: len(sizes)]), kernel, 1e-12 if double else 1e-5)
 
 
-@pytest.mark.repeats
 def test_half_precision_chains_are_chains_like_others() -> None:
     made = problem(SIZES, nn.Sequential(nn.Linear(7, 4)).to(torch.bfloat16))
     rule = fedsim.LocalSGD(lr=0.1, batch_size=5)
@@ -175,8 +173,6 @@ RULES = [
 SIZES, STEPS = [12, 1, 30, 7, 5, 12, 13, 9, 2, 4, 40, 12], [3, 1, 6, 2, 1, 3, 4, 2, 5, 0, 8, 3]
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("rule", RULES, ids=["momentum", "penalties", "models", "sharpness", "state"])
 @each_kernel
 def test_every_hook_sees_the_same_numbers(rule: fedsim.LocalSGD, kernel: str) -> None:
@@ -185,7 +181,6 @@ def test_every_hook_sees_the_same_numbers(rule: fedsim.LocalSGD, kernel: str) ->
     assert_close(made, rule, tasks(made, STEPS, control=control), kernel)
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "made", [fedsim.LeastSquares(l2=0.1), fedsim.LogisticRegression(l2=0.1)], ids=["squared", "binary"]
 )
@@ -205,7 +200,6 @@ def vectors(results: Sequence[TaskResult]) -> list[Tensor]:
     return [tensor for one in results for tensor in (*one.payload.values(), *one.state.values())]
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("dim", [None, -1])
 @pytest.mark.parametrize("factor", [0, 1])
 def test_rows_stay_apart_if_the_first_task_has_only_zeros(dim: int | None, factor: int) -> None:
@@ -224,8 +218,6 @@ def test_rows_stay_apart_if_the_first_task_has_only_zeros(dim: int | None, facto
     assert trainer._rules["train"].mixes_rows == (dim is None)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("model", [Mlp(17), Mlp([10, 62]), Logistic(), Mlp(1)], ids=["17", "10-62", "logistic", "1"])
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 5, 10, 16, 50, None])
 @each_kernel
@@ -242,8 +234,6 @@ def test_the_group_does_not_show_in_the_bits(model: object, batch_size: int | No
     assert all(map(torch.equal, vectors(trainer.train(todo[::-1]))[::-1], whole))
 
 
-@pytest.mark.repeats_except(2)
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("rule", RULES, ids=["momentum", "penalties", "models", "sharpness", "state"])
 @pytest.mark.parametrize(
     ("kernel", "equal"),
@@ -264,8 +254,6 @@ def test_the_group_does_not_show_with_any_hook_whatever_the_machine_can_do(
     assert (max(one.group_size for one in results) > 1) is (equal is not EqualBits.NO_STACK)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("batch_size", [1, 3, 5, 6, 7, 8, 10, 16, None])
 @pytest.mark.parametrize("loss", ["squared", "binary"])
 def test_the_group_does_not_show_with_one_output(loss: str, batch_size: int | None) -> None:
@@ -313,8 +301,6 @@ class Writing(fedsim.LocalSGD):
         return gradient.mul_(2)
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", [Tail, Listing, Writing])
 @each_kernel
 def test_what_a_rule_does_beside_its_steps_does_not_show_the_group(rule: type[fedsim.LocalSGD], kernel: str) -> None:
@@ -341,7 +327,6 @@ def test_products_whose_bits_show_the_stack_are_noticed(monkeypatch: pytest.Monk
     assert form.equal_bits(4) is EqualBits.NO_STACK
 
 
-@pytest.mark.repeats
 @each_kernel
 def test_a_client_with_a_nan_spoils_nobody_else(kernel: str) -> None:
     made = problem(SIZES)
@@ -363,7 +348,6 @@ class Failing(fedsim.LocalSGD):
         return ctx.grad(x, batch)
 
 
-@pytest.mark.repeats
 @each_kernel
 def test_an_error_is_the_error_of_its_task_alone(kernel: str) -> None:
     made, rule = problem(SIZES), Failing(lr=0.1, batch_size=5)

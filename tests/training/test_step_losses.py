@@ -51,7 +51,6 @@ RULES = {
 }
 
 
-@pytest.mark.repeats_except(1)
 @pytest.mark.parametrize("kernel", ["auto", "torch"])
 @pytest.mark.parametrize("kind", ["classes", "binary", "squared", "autograd", "manual"])
 def test_the_loss_of_a_task_is_the_mean_of_the_losses_before_its_steps(kind, kernel):

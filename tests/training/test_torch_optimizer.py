@@ -205,14 +205,12 @@ def test_threads_change_no_bit(monkeypatch):
     assert hashes(dropping(pool=InlinePool(threads=2))) == hashes(expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [by_marks, partial(OfAPaper, noise=1.0), optim.ASGD])
 def test_workers_change_no_bit(make, cluster, no_task_is_short):
     optimizer = TorchOptimizer(make)
     assert hashes(run(optimizer, Halving, pool=RayPool())) == hashes(run(optimizer, Halving))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("middle", [nn.Identity, nn.BatchNorm1d])
 def test_a_second_device_gives_the_same_model(middle):
     grouped = partial(run, TorchOptimizer(by_marks), problem=lambda: problem_of(middle(6)))

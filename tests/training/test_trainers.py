@@ -39,7 +39,6 @@ class Peeking(nn.Module):
         return logits if logits.sum().item() > 0 else 2 * logits
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(("model", "stacks"), [(LeNet(), True), (Peeking(), False)])
 def test_a_module_is_put_on_a_device_once_to_see_whether_it_can_be_stacked(
     model: nn.Module, stacks: bool, monkeypatch: pytest.MonkeyPatch
@@ -57,8 +56,6 @@ def test_a_module_is_put_on_a_device_once_to_see_whether_it_can_be_stacked(
     assert trainer.engines == (tuple(made) if stacks else ())
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("problem", "rule", "kernel", "path"),
     [
@@ -78,7 +75,6 @@ def test_the_log_says_how_clients_are_trained(
     assert f"clients are trained {path}" in (out / "run.log").read_text()
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize(
     "error", [torch.OutOfMemoryError("no room"), RuntimeError("can't allocate memory: you tried to allocate")]
 )
@@ -96,7 +92,6 @@ def test_memory_that_runs_out_while_a_size_of_stacks_is_tried_is_one_line(
     assert cause.fatal  # whatever the faults model says
 
 
-@pytest.mark.repeats
 def test_anything_else_that_goes_wrong_in_the_trial_is_no_clients_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(form: ClosedForm, size: int) -> int:
         raise ValueError("a bug")

@@ -80,8 +80,6 @@ def trained(trainer: Trainer, group: list[TaskInput]) -> list[dict[str, Tensor]]
             (checked(result) for result in trainer.train(group))]  # fmt: skip
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("rule", RULES)
 def test_a_stack_gives_what_each_client_gives_alone(name: str, rule: str) -> None:
@@ -105,7 +103,6 @@ class Wide(LocalSGD):
         return ctx.grad(x, batch) + ctx.grad(x) + ctx.message["shift"] + ctx.rng("own").uniform(1).mean() * 0
 
 
-@pytest.mark.repeats
 def test_a_rule_of_ones_own_sees_the_same_in_a_stack() -> None:
     problem, jobs = prepared(LeNet(), (1, 16, 16), 9, 4, 1), {"train": Wide(lr=0.05, batch_size=4)}
     group = tasks(problem, 5, 2, 3)
@@ -197,7 +194,6 @@ BETWEEN: dict[str, tuple[Callable[[], Any], bool]] = {
 }
 
 
-@pytest.mark.repeats
 @pytest.mark.parametrize("name", BETWEEN)
 def test_examples_that_affect_each_other_are_not_stacked_with_padding(name: str) -> None:
     make, expected = BETWEEN[name]
@@ -230,8 +226,6 @@ def test_on_a_cpu_only_plain_chains_are_trained_in_stacks() -> None:
         assert bool(trainer.engines) is stacks
 
 
-@pytest.mark.repeats
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "model", "rule"),
     [("vmap", *each) for each in (("lenet", "plain"), ("lstm", "all"), ("normalised", "momentum"))]

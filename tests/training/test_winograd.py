@@ -52,7 +52,6 @@ def test_outputs_and_gradients_are_those_of_float64(examples, inputs, outputs, h
     assert_close(results(convolve, tensors, padding), results(exact, tensors, padding))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("width", "side"), [(512, 4), (256, 8), (128, 16), (64, 32)])
 def test_the_layers_of_resnet_are_as_exact_after_a_relu(width, side):
     images, weight, _ = layer(32, width, width, side, side)
@@ -96,7 +95,6 @@ def test_torch_gets_other_tensors_and_wrong_sizes():
     assert convolve(images[:, :, :2], weight, bias, (0, 0)) is None
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_torch_computes_under_its_transforms():
     images, weight, bias = (each.detach() for each in layer())

@@ -1,0 +1,68 @@
+"""Reads and writes the recorded seconds of all cases.
+
+A test file's path is followed by one indented line for each test: its name, then each time with the cases that take it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+import zlib
+from collections.abc import Mapping
+from typing import NamedTuple
+
+PATH = "tests/seconds.txt"
+
+STEPS = [digit * 10**power / 100 for power in range(6) for digit in (1, 2, 3, 5)]
+"""The times that are stored, from 0.01 s."""
+
+
+class Case(NamedTuple):
+    file: str
+    test: str
+    parameters: str
+
+    @classmethod
+    def of(cls, node_id: str) -> Case:
+        """Return the case with this id of pytest. Parameters that are more than a short word become a checksum."""
+        file, _, name = node_id.partition("::")
+        test, _, rest = name.partition("[")
+        parameters = rest.rpartition("]")[0]
+        if rest and not re.fullmatch(r"[\w./=-]{1,24}", parameters):
+            parameters = f"#{zlib.crc32(parameters.encode()):08x}"[:7]
+        return cls(file, test.partition("@")[0], parameters)  # xdist appends @GROUP
+
+
+def parse(text: str) -> dict[Case, float]:
+    times, file = {}, ""
+    for line in text.splitlines():
+        if not line.startswith("\t"):
+            file = line
+            continue
+        _, test, *groups = line.split("\t")
+        for seconds, *cases in map(str.split, groups):
+            for parameters in cases or [""]:
+                times[Case(file, test, parameters)] = float(seconds.removesuffix("s"))
+    return times
+
+
+def as_text(times: Mapping[Case, float]) -> str:
+    lines = []
+    for file, of_file in itertools.groupby(sorted(times), lambda case: case.file):
+        lines.append(file)
+        for test, of_test in itertools.groupby(of_file, lambda case: case.test):
+            line = f"\t{test}"
+            for seconds, cases in itertools.groupby(sorted(of_test, key=times.__getitem__), times.__getitem__):
+                line += f"\t{seconds:g}s {' '.join(case.parameters for case in cases)}".rstrip()
+            lines.append(line)
+    return "\n".join(lines) + "\n"
+
+
+def updated(times: Mapping[Case, float], measured: Mapping[Case, float]) -> dict[Case, float]:
+    """Return the times with new measurements. A time stays if it is about right, so that noise makes no diff."""
+    result = dict(times)
+    for case, seconds in measured.items():
+        if case not in times or not math.isclose(seconds, times[case], rel_tol=0.5, abs_tol=0.03):
+            result[case] = min(STEPS, key=lambda step: abs(step - seconds))
+    return result
