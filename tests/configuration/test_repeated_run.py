@@ -8,12 +8,15 @@ from pathlib import Path
 
 import pytest
 import yaml
+from support.written_runs import write_run
 
 import fedsim
 from fedsim import ConfigError
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import extra_choices
 from fedsim.configuration.compose import compose_run
+from fedsim.configuration.repeated_run import read_experiment
+from fedsim.runs.loading import MARKER
 from fedsim.strategies.fedavg import FedAvg
 
 AGAIN = "experiment=first/config.yaml"
@@ -59,6 +62,14 @@ def test_a_repetition_has_the_same_bits_and_name_and_spares_the_original():
 def test_overrides_act_as_on_the_original_command(original, changes):
     run(f"{CONVEX} {original} out=first")
     assert composed(f"{AGAIN} {changes}") == composed(f"{CONVEX} {original} {changes}")
+
+
+def test_a_repetition_keeps_a_default_that_differs_from_its_preset():
+    """FedProx has 0.01, and the local rule's own default is 0."""
+    config, choices = composed("strategy=fedprox local.prox=0.0")
+    folder = write_run(Path("first"), manifest={"choices": choices}, **config)
+    (folder / MARKER).touch()
+    assert read_experiment(folder / "config.yaml")["local"] == {"prox": 0.0}
 
 
 def test_a_class_without_a_yaml_file_keeps_its_name():
