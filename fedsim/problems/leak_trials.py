@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError, warn_once
@@ -17,7 +17,13 @@ from fedsim.data.examples import Examples
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import has_own_code, move_weights, restoring
 from fedsim.problems.torch_modules.frozen import frozen_parameters, renormalised
-from fedsim.problems.torch_modules.module_checks import StateError, buffer_values, changed_tensors, trained_values
+from fedsim.problems.torch_modules.module_checks import (
+    StateError,
+    buffer_values,
+    changed_tensors,
+    restore_values,
+    trained_values,
+)
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, train_mode
 
 __all__: list[str] = []
@@ -29,13 +35,14 @@ REMEDY = "leave requires_grad on for that part, and update and call it under tor
 
 
 @contextmanager
-def naming_leaks(module: nn.Module, batch: Batch, examples: object) -> Iterator[None]:
+def naming_leaks(module: nn.Module, batch: Batch, examples: Tensor | Examples) -> Iterator[None]:
     """Context of the first ``check_module``, which fills caches. It explains its refusal, or else warns."""
     changed = line = ""
     if has_own_code(module, batch._loss):
-        if changed := _changed_frozen_weight(module, batch):
+        changes_at_first = _changed_frozen_weight(module, batch)  # the trial for caches could not undo that change
+        if changes_at_first and (changed := _changed_again(module, batch, examples)):
             line = f"model: training changes the frozen {changed}, which then passes from client to client; {REMEDY}"
-        elif isinstance(examples, Examples) and _keeps_first_batch(module, batch, examples):
+        elif not changes_at_first and isinstance(examples, Examples) and _keeps_first_batch(module, batch, examples):
             line = (
                 f"model: {type(module).__name__} keeps something of its first batch, and uses it for all clients; turn "
                 "off its caches, as with GCNConv(cached=False)"
@@ -74,20 +81,42 @@ def remedy_if_frozen(module: nn.Module) -> str:
     return f"; if it changes frozen weights, {REMEDY}" if frozen_parameters(module) else ""
 
 
-def _changed_frozen_weight(module: nn.Module, batch: Batch) -> str:
+def _changed_frozen_weight(module: nn.Module, batch: Batch, after: Batch | None = None) -> str:
     """Return the name of a frozen weight that a call in training changes; empty if there is none, or if unknown."""
-    exempt = renormalised(module)
     frozen = {name: each.data for name, each in module.named_parameters() if not (each.requires_grad or is_lazy(each))}
     if not 0 < sum(each.numel() * each.itemsize for each in frozen.values()) <= COPIED_BYTES:
         return ""
     # Other trials report the errors.
     with suppress(Exception), restoring(other := copy_module(module), batch._loss.function), seeded(0), torch.no_grad():
+        if after is not None:
+            sibling = copy_module(other, share_frozen=True)
+            after.forward(train_mode(other))
+            restore_values(other, buffer_values(module))  # each task starts with the initial counters
+            frozen = {name: other.get_parameter(name).clone() for name in frozen}
+            after.forward(train_mode(sibling))  # a run's copies share frozen weights, and each has a first call
         move_weights(other.parameters())  # an average of equal weights would stay
         batch.forward(train_mode(other))
-        return next(
-            (name for name in changed_tensors(other, frozen) if id(module.get_parameter(name)) not in exempt), ""
-        )
+        exempt = renormalised(other)
+        for name, each in changed_tensors(other, frozen).items():
+            if id(each) not in exempt and not _is_close(each, frozen[name]):
+                return name
     return ""
+
+
+def _changed_again(module: nn.Module, batch: Batch, examples: Tensor | Examples) -> str:
+    """Return the name of a frozen weight that a second batch changes, too, unlike a norm limit or a mask."""
+    other, rows = batch, torch.linspace(0, len(examples) - 1, len(batch) + 2)[1:-1].long()
+    with suppress(Exception), seeded(0):
+        inputs, targets = examples.read(rows) if isinstance(examples, Examples) else (examples[rows], batch.targets)
+        other = replace(batch, inputs=inputs, targets=targets.to(batch.targets.dtype))
+    # A running maximum changes in only one of the two orders.
+    return _changed_frozen_weight(module, batch, after=other) or _changed_frozen_weight(module, other, after=batch)
+
+
+def _is_close(one: Tensor, other: Tensor) -> bool:
+    """Return whether weights differ only by rounding, as they do if they are normalised again."""
+    is_comparable = one.is_floating_point() and one.shape == other.shape
+    return is_comparable and torch.allclose(one, other, rtol=4 * torch.finfo(one.dtype).eps, atol=0)
 
 
 def _keeps_first_batch(module: nn.Module, batch: Batch, examples: Examples) -> bool:

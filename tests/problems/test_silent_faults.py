@@ -8,11 +8,12 @@ import torch
 from support.deployed import difference
 from support.plain_loop import PARTS, TRAIN, assert_same_weights, by_fedsim, by_loop, warnings_in
 from torch import nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, normalize
 
 from fedsim import Classification, ConfigError, Dataset, FedsimError, StepProblem
 from fedsim.data.partitions import Natural
 from fedsim.problems import leak_trials
+from fedsim.problems.gradients.flat_module import FlatModule
 
 X = torch.randn(TRAIN, 3, generator=torch.Generator().manual_seed(0))
 Y = X.argmax(1) + 1
@@ -173,3 +174,52 @@ def test_assigned_settings_that_decide_the_validation_get_a_warning(name, value,
     setattr(problem, name, value)
     by_fedsim(problem)
     assert any(f"problem.{name}: was assigned" in each for each in warnings_in(caplog)) == bool(validation)
+
+
+class Changing(nn.Module):
+    """Gives its frozen layer the weights ``change(self, weight, x)`` in each forward pass."""
+
+    def __init__(self, change):
+        super().__init__()
+        self.frozen, self.head = nn.Linear(3, 64).requires_grad_(False), nn.Linear(64, 4)
+        self.change, self.is_new, self.calls = change, True, nn.Buffer(torch.tensor(0))
+
+    def forward(self, x):
+        self.frozen.weight.data = self.change(self, self.frozen.weight.data, x).detach()
+        self.is_new = False
+        self.calls += self.training
+        return self.head(self.frozen(x))
+
+
+ONCE = {
+    "limit": lambda model, weight, x: weight.renorm(2, 0, 0.25),
+    "mask": lambda model, weight, x: weight.mul_(weight > 0),
+    "scale": lambda model, weight, x: weight * 0.5 if model.is_new else weight,
+}
+
+AGAIN = {
+    "in each copy": lambda model, weight, x: weight.mul_(0.5) if model.is_new else weight,
+    "decay": lambda model, weight, x: weight * 0.99999,
+    "last batch": lambda model, weight, x: weight.copy_(x.mean(0)),
+    "maximum": lambda model, weight, x: weight.maximum(x.max()),
+    "minimum": lambda model, weight, x: weight.minimum(x.max() - 9),
+    "periodic copy": lambda model, weight, x: weight if model.calls % 100 else model.head.weight[:3].T.clone(),
+}
+
+
+@pytest.mark.parametrize("change", ONCE)
+def test_a_frozen_layer_that_changes_once_trains_without_a_warning(change, caplog):
+    start = Changing(ONCE[change])
+    settled = deepcopy(start)
+    settled(X)
+    expected = by_loop(settled, PAIRS, classify)
+    assert_same_weights(by_fedsim(problem_of(start, classes=4)), expected)
+    assert not [line for line in warnings_in(caplog) if line.startswith("model:")]
+
+
+@pytest.mark.parametrize("change", [*AGAIN, "unit rows"])
+def test_a_frozen_layer_is_named_if_it_changes_again_by_more_than_rounding(change, caplog):
+    module = Changing(AGAIN.get(change, lambda model, weight, x: normalize(weight)))
+    with leak_trials.naming_leaks(module, FlatModule(module).batch(X[:4], Y[:4]), X):
+        pass
+    assert ("frozen frozen.weight" in caplog.text) == (change in AGAIN)
