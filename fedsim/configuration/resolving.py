@@ -24,6 +24,7 @@ from fedsim.configuration.error_texts import first_line
 from fedsim.configuration.model_lists import with_listed_models
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError
+from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.settings import translate
 
 
@@ -32,7 +33,7 @@ def choice_names(hydra: Any) -> dict[str, str]:
 
     If the strategy is a preset such as ``fedadam``, the result has another key, ``"preset"``. Its value is text with
     the overrides of the preset, such as ``"server=adam strategy.cutoff=1"``. Reports need it to leave out these
-    settings.
+    settings. An override ``GROUP._target_`` is also a key if the choice's name could be that of a user's file.
 
     Raises:
         ConfigError: for a choice that contradicts a preset, such as ``strategy=fedadam server=momentum``.
@@ -41,6 +42,11 @@ def choice_names(hydra: Any) -> dict[str, str]:
     names = {
         str(group): plain_name(str(name)) for group, name in chosen if group in GROUPS and name not in (None, "null")
     }
+    for group, _ in sorted(names.items() & LATER_CHOICES):
+        for override in hydra.overrides.task:
+            key, _, target = override.lstrip("+").partition("=")
+            if key == f"{group}._target_":
+                names[key] = target
     path = choice_file("strategy", names.get("strategy", ""), Path.cwd())
     changes = path and preset(path)
     if not path or not changes:

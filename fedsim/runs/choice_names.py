@@ -9,14 +9,15 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
+from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.runs.parts import PARTS
 
 
 def chosen_name(group: str, value: Any, manifest: Mapping[str, Any]) -> str | None:
     """Return the name of a run's choice in a group, given its stored value; None if ``group`` is another key."""
     choices = manifest.get("choices")
-    if group != "preset" and isinstance(choices, Mapping) and isinstance(name := choices.get(group), str):
-        return fitting_name(group, name, value.get("_target_") if isinstance(value, Mapping) else None)
+    if group != "preset" and isinstance(choices, Mapping) and isinstance(choices.get(group), str):
+        return fitting_name(group, choices, value.get("_target_") if isinstance(value, Mapping) else None)
     if group not in PARTS or not isinstance(value, Mapping) or "_target_" not in value:
         return None
     target = str(value["_target_"])
@@ -25,13 +26,21 @@ def chosen_name(group: str, value: Any, manifest: Mapping[str, Any]) -> str | No
     return choice_of(group, target) or class_text(group, target)
 
 
-def fitting_name(part: str, name: str, target: Any) -> str:
+def fitting_name(part: str, choices: Mapping[str, str], target: Any) -> str:
     """Return the name of a choice, unless ``_target_`` has put the class of another of fedsim's choices into it."""
     class_name = str(target).rpartition(".")[2]
     is_ours = part in PARTS and str(target).startswith("fedsim.") and class_name in _choices(part)
-    if is_ours and class_of(part, name) not in (None, class_name):
+    if is_ours and has_other_class(part, choices, class_name):
         return choice_of(part, target) or class_text(part, target)
-    return name
+    return choices[part]
+
+
+def has_other_class(part: str, choices: Mapping[str, str], class_name: str) -> bool:
+    """Return whether ``_target_`` has replaced the class of one of fedsim's choices."""
+    name = choices.get(part, "")
+    if (part, name) in LATER_CHOICES and f"{part}._target_" not in choices:
+        return False  # a user's file may have this name, with any class
+    return class_of(part, name) not in (None, class_name)
 
 
 def class_text(part: str, target: str) -> str:

@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 
 import fedsim
-from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, choice_file, choices, is_ours
+from fedsim.cli.main import main
+from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS, choice_file, choices, default_settings, is_ours
 from fedsim.configuration.compose import compose_run
 from fedsim.legacy.choices import ADDED_AFTER, LAST_WITHOUT, LATER_CHOICES
 from fedsim.problems.models import Logistic
+from fedsim.runs.choice_names import chosen_name
+from fedsim.runs.parts import PARTS
 
 RELEASES = Path(__file__).parents[1] / "releases"
 TARGETS = {"strategy": "fedsim.strategies.fedavg.FedAvg", "tracker": "fedsim.Tracker", "model": "torch.nn.Flatten"}
@@ -92,3 +95,27 @@ def test_a_function_may_have_such_a_name() -> None:
     fedsim.sweep({"model": transformer, "data": "digits", "clients": 2, "cohort": 2, "rounds": 1}, out="runs", jobs=1)
     (path,) = Path("runs").glob("*/manifest.json")
     assert fedsim.load(path.parent).config["model"]["_target_"].endswith(".transformer")
+
+
+def test_every_name_of_the_list_stays_that_of_a_file_with_one_of_fedsims_classes() -> None:
+    for group, name in LATER_CHOICES:
+        if group in PARTS:
+            assert chosen_name(group, default_settings(group), {"choices": {group: name}}) == name
+
+
+def test_a_run_and_its_repetition_have_the_names_of_the_users_files(capsys: pytest.CaptureFixture[str]) -> None:
+    write("conf/model/vgg11.yaml", "_target_: fedsim.problems.models.Logistic\n")
+    write("conf/optimizer/torch.yaml", "_target_: fedsim.optimizers.AdamW\n")
+    words = "run model=vgg11 optimizer=torch data=digits clients=2 cohort=2 rounds=1 out=first"
+    assert main(words.split()) == 0
+    assert "model vgg11" in "".join(capsys.readouterr())
+    shutil.rmtree("conf")
+    assert main(["run", "experiment=first/config.yaml", "out=second"]) == 0
+    for run in map(fedsim.load, ("first", "second")):
+        assert (run.settings["model"], run.setting("optimizer")) == ("vgg11", "torch")
+
+
+def test_a_later_choice_whose_class_is_overridden_is_named_after_that_class() -> None:
+    words = "run problem=quadratic rounds=1 server=adam server._target_=fedsim.aggregation.Yogi out=run"
+    assert main(words.split()) == 0
+    assert fedsim.load("run").setting("server") == "yogi"

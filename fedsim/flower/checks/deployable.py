@@ -11,7 +11,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.items import Items
 from fedsim.devices import Energy
 from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
-from fedsim.runs.choice_names import class_of
+from fedsim.runs.choice_names import has_other_class
 from fedsim.runs.preparation.unused import CHANNEL_PARTS
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
@@ -32,7 +32,7 @@ def check_deployable(assembly: Assembly) -> None:
     parts = {name: getattr(assembly, name) for name in ("strategy", "problem", "selection", *CHANNEL_PARTS)}
     saves = assembly.checkpoint.own_models
     choices = dict(assembly.choices)
-    if class_of("strategy", choices.get("strategy", "")) not in (None, type(assembly.strategy).__name__):
+    if has_other_class("strategy", choices, type(assembly.strategy).__name__):
         del choices["strategy"]  # an override has replaced its _target_
     check(Combination(**parts, saves_personal_models=saves, choices=choices), "deployments")
     if assembly.checkpoint.client_gigabytes is not None:

@@ -13,7 +13,7 @@ from fedsim.core.errors import one_line
 from fedsim.core.files import shown
 from fedsim.core.method_names import METHOD_NAMES
 from fedsim.data.summary import counted
-from fedsim.runs.choice_names import choice_of, class_of
+from fedsim.runs.choice_names import choice_of, has_other_class
 from fedsim.runs.parts import find
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
@@ -60,7 +60,7 @@ class Introduction:
         module, _, class_name = target.rpartition(".")
         if part == "strategy" and not target.startswith("fedsim."):
             return f"{class_name} (own)" if module == "__main__" else f"{class_name} (own: {module})"
-        if not choice or class_of(part, choice) not in (None, class_name):  # an override has replaced its _target_
+        if not choice or has_other_class(part, self.choices, class_name):
             choice = choice_of(part, target) or class_name
         if part == "strategy":
             return METHOD_NAMES.get(choice, choice)
