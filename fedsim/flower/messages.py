@@ -406,7 +406,10 @@ USES_WINOGRAD = "winograd"
 """The name of an empty record in the messages of a run that uses Winograd's algorithm. Nodes before 0.10 ignore it."""
 
 FLUSHES_SUBNORMALS = "flushes_subnormals"
-"""The same for a run whose recurrent model flushes subnormal numbers. Nodes before 0.11 ignore it."""
+"""An empty record that only servers of 0.11 send. Nodes then flush subnormal numbers in the whole gradient."""
+
+FLUSHING = "flushing"
+"""The name of a record whose ``value`` says where a run flushes subnormal numbers. Nodes before 0.12 ignore it."""
 
 CODE = "code"
 """The name of a record in a description, with the hash of each of the user's source files by its name."""

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from fedsim.data.encoding import Encoding
 from fedsim.problems import held_out
+from fedsim.problems.gradients.graphs import Flushing
 from fedsim.problems.supervised import Supervised
 
 __all__: list[str] = []
@@ -29,8 +30,8 @@ class Arithmetic(NamedTuple):
     """Whether the run began without manual layers for BatchNorm and GroupNorm."""
     winograd: bool = False
     """Whether the run offers its 3x3 convolutions to the kernel."""
-    flushes_subnormals: bool = False
-    """Whether the gradients of recurrent modules treat subnormal numbers as zero."""
+    flushes_subnormals: Flushing = False
+    """Where the gradients of recurrent modules treat subnormal numbers as zero."""
 
 
 def take_needs(problem: Supervised, needs: RunNeeds, arithmetic: Arithmetic) -> None:

@@ -61,7 +61,7 @@ from fedsim.flower.messages import (
     CASES,
     DESCRIBE,
     EVALUATE,
-    FLUSHES_SUBNORMALS,
+    FLUSHING,
     HELD_OUT,
     HUB_COMMIT,
     IMAGE_SIZE,
@@ -103,7 +103,7 @@ from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.runs.preparation.convolutions import convolution_traits
 from fedsim.runs.preparation.norms import keeps_autograd
-from fedsim.runs.preparation.subnormals import subnormal_traits
+from fedsim.runs.preparation.subnormals import FLUSHED_SUBNORMALS, subnormal_traits
 from fedsim.training import TaskInput, TaskResult
 
 logger = logging.getLogger("fedsim")
@@ -303,7 +303,7 @@ class NodePool(Pool):
         self._encoding = None if encoding is None else DataEncoding(json.dumps(encoding.to_json() | pinned))
         self._keeps_autograd = keeps_autograd(problem)
         self._uses_winograd = bool(convolution_traits(problem))
-        self._flushes_subnormals = bool(subnormal_traits(problem))
+        self._flushes_subnormals = subnormal_traits(problem).get(FLUSHED_SUBNORMALS)
 
     @override
     def description(self) -> dict[str, Any]:
@@ -513,7 +513,7 @@ class NodePool(Pool):
         if self._uses_winograd:
             records = {**records, USES_WINOGRAD: ConfigRecord()}
         if self._flushes_subnormals:
-            records = {**records, FLUSHES_SUBNORMALS: ConfigRecord()}
+            records = {**records, FLUSHING: ConfigRecord({"value": self._flushes_subnormals})}
         records = {**records, SERVER: ConfigRecord({"value": __version__})}
         message = Message(RecordDict(records), node_id, kind, ttl=self.settings.ttl_seconds)
         message_id = next(iter(self.grid.push_messages([message])), None)

@@ -22,6 +22,7 @@ from fedsim.core.thread_generator import CHECKPOINT_ERROR
 from fedsim.core.vectors import ALIGNED, Layout
 from fedsim.data.batches import plain
 from fedsim.problems.gradients.batch import Batch, Objective
+from fedsim.problems.gradients.graphs import IN_LSTM, Flushing, flushing_in_lstms, nodes_of
 from fedsim.problems.scoring.losses import CROSS_ENTROPY
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall
@@ -64,20 +65,20 @@ class FlatModule:
         loss: the loss of outputs and targets.
         changed_buffers: names of the buffers that a forward pass in training changes.
         call: how the module is called.
-        flushes_subnormals: whether subnormal numbers count as zero while a gradient is computed.
+        flushes_subnormals: where subnormal numbers count as zero while a gradient is computed.
 
     Raises:
         ConfigError: if the module has no trained parameters, or parameters of several dtypes.
     """
 
-    flushes_subnormals = False
+    flushes_subnormals: Flushing = False
 
     def __init__(
         self, module: nn.Module, precision: str = "float32", compile: bool = False, loss: Measure = CROSS_ENTROPY,
-        changed_buffers: Sequence[str] = (), call: ModuleCall = PLAIN, flushes_subnormals: bool = False,
+        changed_buffers: Sequence[str] = (), call: ModuleCall = PLAIN, flushes_subnormals: Flushing = False,
     ) -> None:  # fmt: skip
         if flushes_subnormals:  # an attribute would change the hashes of all other modules
-            self.flushes_subnormals = True
+            self.flushes_subnormals = flushes_subnormals
         self.module = train_mode(module)
         self.precision, self.compile, self.loss = precision, compile, loss
         self.changed_buffers, self.call = tuple(changed_buffers), call
@@ -183,7 +184,11 @@ class FlatModule:
 
     def rounding(self) -> AbstractContextManager[None]:
         """Return the context for the forward and the backward pass of a gradient."""
-        return flushing_denormals() if self.flushes_subnormals else nullcontext()
+        return flushing_denormals() if self.flushes_subnormals is True else nullcontext()
+
+    def backward_rounding(self, loss: Tensor) -> AbstractContextManager[None]:
+        """Return the context for the backward pass alone."""
+        return flushing_in_lstms(loss) if self.flushes_subnormals == IN_LSTM else nullcontext()
 
     def batch(self, inputs: Any, targets: Tensor) -> Batch:
         """Return examples and their targets as a batch for this module and its copies."""
@@ -248,10 +253,11 @@ class FlatModule:
             if not self._has_searched_graph:  # only once, because a search would slow down every step
                 self._has_searched_graph = True
                 self._accumulates |= _has_reentrant_checkpoint(loss)
-            if self._accumulates or not self._is_bound():
-                gradients = self._accumulated_gradients(loss)
-            else:
-                gradients = torch.autograd.grad(loss, self.parameters, materialize_grads=True)
+            with self.backward_rounding(loss):
+                if self._accumulates or not self._is_bound():
+                    gradients = self._accumulated_gradients(loss)
+                else:
+                    gradients = torch.autograd.grad(loss, self.parameters, materialize_grads=True)
         if replaced := self.keep_changes():
             pairs = zip(self.parameters, gradients, strict=True)
             return tuple(torch.zeros_like(part) if id(each) in replaced else part for each, part in pairs)
@@ -283,7 +289,7 @@ class FlatModule:
             module.get_buffer(name).data = module.get_buffer(name).detach().clone()
         settings: tuple[Any, ...] = self.precision, self.compile, self.loss, self.changed_buffers, self.call
         if self.flushes_subnormals:
-            settings += (True,)
+            settings += (self.flushes_subnormals,)
         return module, parameter_hooks(module), settings
 
     def __setstate__(self, state: tuple[nn.Module, list[list[Any]], tuple[Any, ...]]) -> None:
@@ -310,14 +316,7 @@ def _places_of(module: nn.Module, tensors: Sequence[Tensor]) -> list[tuple[Any, 
 
 def _has_reentrant_checkpoint(loss: Tensor) -> bool:
     """Return whether ``torch.utils.checkpoint`` with ``use_reentrant=True`` has computed a part of ``loss``."""
-    waiting, seen = [loss.grad_fn], set()
-    while waiting:
-        if (node := waiting.pop()) is not None and node not in seen:
-            if type(node).__name__ == "CheckpointFunctionBackward":
-                return True
-            seen.add(node)
-            waiting += [each for each, _ in node.next_functions]
-    return False
+    return any(nodes_of(loss, "CheckpointFunctionBackward"))
 
 
 def _is_same_memory(tensor: Tensor, view: Tensor) -> bool:

@@ -253,7 +253,8 @@ def input_gradient(flat: FlatModule, inputs: Tensor, targets: Tensor) -> Tensor:
         inputs = inputs.detach().requires_grad_()
         outputs, targets, loss, _ = flat.call(flat.module, *moved((inputs, targets), flat.values.device))
         total = flat.loss(outputs, targets).sum() if loss is None else loss * len(targets)
-        (gradient,) = torch.autograd.grad(total, inputs)
+        with flat.backward_rounding(total):
+            (gradient,) = torch.autograd.grad(total, inputs)
     return gradient.detach()
 
 

@@ -10,6 +10,7 @@ from fedsim.core.errors import FedsimError
 from fedsim.core.randomness import Randomness
 from fedsim.pool import Pool
 from fedsim.problems import Problem
+from fedsim.problems.gradients.graphs import IN_LSTM
 from fedsim.problems.optimized_copies import try_optimizer
 from fedsim.problems.run_needs import Arithmetic, RunNeeds, take_needs
 from fedsim.problems.supervised import Supervised
@@ -44,9 +45,9 @@ def arithmetic_of(pool: Pool, resumed: Any) -> Arithmetic:
             return Arithmetic(
                 norms_by_autograd=not manifest.get(MANUAL_NORMS),
                 winograd=has_kernel and bool(manifest.get(WINOGRAD)),
-                flushes_subnormals=is_cpu and bool(manifest.get(FLUSHED_SUBNORMALS)),
+                flushes_subnormals=is_cpu and manifest.get(FLUSHED_SUBNORMALS, False),
             )
-    return Arithmetic(winograd=has_kernel, flushes_subnormals=is_cpu)
+    return Arithmetic(winograd=has_kernel, flushes_subnormals=is_cpu and IN_LSTM)
 
 
 def prepare_problem(
@@ -60,6 +61,6 @@ def prepare_problem(
     if arithmetic.winograd:
         offer_convolutions(problem, strategy)
     if arithmetic.flushes_subnormals:
-        flush_subnormals(problem)
+        flush_subnormals(problem, arithmetic.flushes_subnormals)
     for rule in strategy.jobs.values():
         try_optimizer(rule, problem)

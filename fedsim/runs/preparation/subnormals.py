@@ -1,4 +1,4 @@
-"""Lets recurrent networks treat subnormal numbers as zero while their gradient is computed.
+"""Lets the backward pass of LSTM layers treat subnormal numbers as zero.
 
 Gradients vanish on their way back through time, and Intel's processors are very slow on the smallest floats. The last
 bits of results can change, so a resumed run keeps the choice that began it. Releases before 0.11.0 never flushed.
@@ -11,25 +11,28 @@ from torch import nn
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.gradients.graphs import IN_LSTM, Flushing
 from fedsim.problems.supervised import Supervised, gradients_of
 
 __all__: list[str] = []
 
 FLUSHED_SUBNORMALS = "flushed_subnormals"
-"""Key of a manifest. Only runs that flush them have it."""
+"""Key of a manifest, with a value of ``Flushing``. Only runs that flush them have it."""
 
 
-def flush_subnormals(problem: Problem) -> None:
+def flush_subnormals(problem: Problem, where: Flushing) -> None:
     """Let the recurrent modules of a prepared problem flush them, until the next preparation."""
+    kinds = nn.LSTM if where == IN_LSTM else (nn.RNNBase, nn.RNNCellBase)
     for flat in _modules(problem):
-        if any(isinstance(part, (nn.RNNBase, nn.RNNCellBase)) for part in flat.module.modules()):
-            flat.flushes_subnormals = True
+        if any(isinstance(part, kinds) for part in flat.module.modules()):
+            flat.flushes_subnormals = where
 
 
-def subnormal_traits(problem: Problem) -> dict[str, bool]:
+def subnormal_traits(problem: Problem) -> dict[str, Flushing]:
     """Return the entry of the manifest for a prepared problem, if it has one."""
-    if any(flat.flushes_subnormals for flat in _modules(problem)):
-        return {FLUSHED_SUBNORMALS: True}
+    for flat in _modules(problem):
+        if flat.flushes_subnormals:
+            return {FLUSHED_SUBNORMALS: flat.flushes_subnormals}
     return {}
 
 
