@@ -192,6 +192,7 @@ def test_no_code_of_the_user_flushes_in_a_backward_pass(place):
 
 
 def test_an_error_within_the_lstm_ends_the_flushing():
-    with pytest.raises(RuntimeError, match="inplace operation"):
+    with pytest.raises(RuntimeError) as raised:  # it keeps the graph, whose deletion would also end the flushing
         gradient_of(lambda lstm, x: lstm(x)[0].mul_(2))
+    assert "inplace operation" in str(raised.value)
     assert not flushes_denormals()
