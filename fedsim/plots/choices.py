@@ -16,6 +16,7 @@ from matplotlib.textpath import text_to_path
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
+from fedsim.plots.fonts import one_font_warning
 
 __all__: list[str] = []
 
@@ -90,6 +91,7 @@ def _palette(name: str | Colormap, count: int) -> list[Any]:
     raise ConfigError(f"colors={name}: must be a colour or a colormap, such as tab:red, tab10 or viridis")
 
 
+@one_font_warning()
 def own_labels(given: Any, names: Names) -> dict[str, str]:
     """Return the texts of the option ``labels`` by label. Variants of a renamed strategy keep their settings.
 

@@ -10,6 +10,7 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.text import Text
 from typing_extensions import override
 
+from fedsim.plots.fonts import one_font_warning
 from fedsim.plots.text import fitted, text_width
 
 __all__: list[str] = []
@@ -22,6 +23,7 @@ class FittingLayout(ConstrainedLayoutEngine):
     """A constrained layout that breaks the titles and labels that would leave the figure or reach a neighbour."""
 
     @override
+    @one_font_warning()
     def execute(self, fig: Figure) -> Any:
         result = super().execute(fig)
         labels = [

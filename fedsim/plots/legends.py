@@ -14,6 +14,7 @@ from matplotlib.legend import Legend
 from matplotlib.text import Text
 from matplotlib.transforms import offset_copy
 
+from fedsim.plots.fonts import one_font_warning
 from fedsim.plots.lines import Looks
 from fedsim.plots.style import FONT, figure_of, group_line, ink, title_size
 from fedsim.plots.text import ZERO_WIDTH_SPACE, fitted, text_width, wrapped
@@ -60,6 +61,7 @@ def explain_lines(ax: Axes, labels: Iterable[str], looks: Looks, note: str, is_n
     explain(ax, lines if len(lines) > 1 or looks.legend else [], note, is_new, looks.legend)
 
 
+@one_font_warning()
 def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> None:
     """Add a legend below all panels, with a title if one is given. The figure grows by the height of the legend."""
     if not handles and not title:
@@ -89,6 +91,7 @@ def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> 
     add_legend(figure, lines if len(lines) > 1 else [], title)
 
 
+@one_font_warning()
 def _add_panel_legend(ax: Axes, handles: Sequence[Artist], top: float) -> float:
     """Add a legend below the pixel ``top``, and return its height in points."""
     figure, size = figure_of(ax), font_size("legend.fontsize", FONT - 2)
@@ -124,6 +127,7 @@ def _columns(labels: Sequence[str], width: float, size: float, handle: float) ->
     return 1
 
 
+@one_font_warning()
 def _lower_edge(ax: Axes, *others: Artist | None) -> float:
     """Return the lowest pixel of the frame, the x axis and other artists."""
     boxes = [ax.bbox, *(each.get_tightbbox() for each in (ax.xaxis, *others) if each is not None)]

@@ -19,6 +19,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from fedsim.core.errors import ConfigError, one_line
 from fedsim.core.outputs import output
+from fedsim.plots.fonts import one_font_warning
 from fedsim.plots.layout import FittingLayout
 from fedsim.plots.text import artist_label, fitted, literal
 from fedsim.plots.theme import font_size, has_own_frame, magnification, setting
@@ -51,7 +52,15 @@ OwnAxes = Axes | Sequence[Axes] | NDArray[Any] | None
 """The user's axes for each panel of a figure; None for a new figure."""
 
 
-class _NotebookFigure(Figure):
+class _OwnFigure(Figure):
+    """A figure that warns once of missing characters, also when the user saves it."""
+
+    draw = one_font_warning()(Figure.draw)
+    get_tightbbox = one_font_warning()(Figure.get_tightbbox)
+    tight_layout = one_font_warning()(Figure.tight_layout)
+
+
+class _NotebookFigure(_OwnFigure):
     """A figure that a notebook shows as a picture, even if pyplot has not been used."""
 
     def _repr_png_(self) -> bytes:
@@ -87,7 +96,8 @@ def axes_for(ax: Axes | None, height: float = 2.3) -> Axes:
     if "ipykernel" in sys.modules and sys.modules["IPython"].get_ipython() is not None:
         from matplotlib import pyplot  # a notebook shows and closes the figures of pyplot at the end of each cell
 
-        return pyplot.figure(figsize=size, dpi=setting("figure.dpi", 150), layout=_layout()).subplots()
+        dpi = setting("figure.dpi", 150)
+        return pyplot.figure(figsize=size, dpi=dpi, layout=_layout(), FigureClass=_OwnFigure).subplots()
     return _NotebookFigure(figsize=size, layout=_layout()).subplots()
 
 
@@ -285,6 +295,7 @@ def as_png(figure: Figure, dpi: int = 200) -> bytes:
     return stream.getvalue()
 
 
+@one_font_warning()
 def titled(figure: Figure, *texts: str) -> Figure:
     """Return a figure with each text that is not empty above it. It grows by their height."""
     width, height = figure.get_size_inches()

@@ -10,6 +10,8 @@ import matplotlib
 from matplotlib.font_manager import FontProperties
 from matplotlib.textpath import text_to_path
 
+from fedsim.plots.fonts import one_font_warning
+
 __all__: list[str] = []
 
 CHARACTERS_PER_INCH = 17.5
@@ -69,6 +71,7 @@ def text_width(text: str, size: float) -> float:
 
 
 @lru_cache(maxsize=1024)
+@one_font_warning()
 def _line_width(line: str, font: FontProperties) -> float:
     return float(text_to_path.get_text_width_height_descent(line, font, False)[0])
 
