@@ -56,7 +56,7 @@ from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.core.repeats import keep_for_run, run_warnings
 from fedsim.core.torch_optimizers import TORCH_OPTIMIZER
 from fedsim.legacy.hashes import UNSET
-from fedsim.legacy.settings import OLD_KEYS, is_old_key, todays_overrides, translate
+from fedsim.legacy.settings import OLD_KEYS, ignored_choices, is_old_key, todays_overrides, translate
 from fedsim.legacy.table import warn
 
 PLUGINS = ("hydra/launcher", "hydra/sweeper")
@@ -145,6 +145,8 @@ class Composer:
         )
 
     def _parse(self, overrides: Sequence[str]) -> list[Override]:
+        for line in ignored_choices([*self._shared, *overrides]):
+            warn_once(line)
         return parse(todays_overrides([*self._shared, *overrides]))
 
     def _in_full(self, given: Sequence[Override]) -> tuple[DictConfig, list[Override] | None]:
@@ -164,7 +166,7 @@ class Composer:
 
     def parts(self, overrides: Sequence[str]) -> ChosenParts:
         """Return the parts that overrides choose, also if these lack some of their keys."""
-        given = self._parse(overrides)
+        given = parse(todays_overrides([*self._shared, *overrides]))  # no warning: no run may have just these
         key = key_without_numbers(_with_defaults(given))
         if key not in self._parts:
             config, _, _ = with_inherited(given, self._chosen, self)

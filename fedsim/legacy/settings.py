@@ -48,8 +48,7 @@ def todays_overrides(overrides: Sequence[str]) -> list[str]:
 
     For example, ``strategy=fedadam server=plain`` was FedAdam, and ``local=prox`` added its penalty to DFedSAM.
     """
-    strategy = next((each.partition("=")[2] for each in reversed(overrides) if each.startswith("strategy=")), "")
-    chosen = PRESETS[strategy].overrides.split() if strategy in PRESETS else []
+    strategy, chosen = _preset_of(overrides)
     groups = [each.partition("=")[0] for each in chosen if each in PRESET_CHOICES]
     found: list[str] = []
     for each in overrides:
@@ -60,6 +59,24 @@ def todays_overrides(overrides: Sequence[str]) -> list[str]:
         else:
             found.append(each)
     return found
+
+
+def ignored_choices(overrides: Sequence[str]) -> Iterator[str]:
+    """Yield a warning for a choice that :func:`todays_overrides` drops, with the overrides that do what it says."""
+    strategy, chosen = _preset_of(overrides)
+    given = {each.partition("=")[0]: each for each in overrides}
+    for choice in PRESET_CHOICES.keys() & chosen:
+        if (ignored := given.get(choice.partition("=")[0])) in ("server=plain", "local=sgd"):
+            base = PRESETS[strategy].base.split(".")[1]
+            kept = [given.get(each.partition("=")[0], each) for each in chosen if each.startswith("strategy.")]
+            meant = " ".join([f"strategy={base}", *kept])
+            yield f"{ignored}: has no effect, because strategy={strategy} keeps {choice}; for {ignored}, take {meant}"
+
+
+def _preset_of(overrides: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the name of a run's strategy, and the overrides that it stands for if it is one of ``PRESETS``."""
+    strategy = next((each.partition("=")[2] for each in reversed(overrides) if each.startswith("strategy=")), "")
+    return strategy, PRESETS[strategy].overrides.split() if strategy in PRESETS else []
 
 
 def translate(config: Config, choices: dict[str, Any], given: Collection[str] = ()) -> list[tuple[str, str]]:

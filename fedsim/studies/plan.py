@@ -21,6 +21,7 @@ from fedsim.core.log import PERSONAL
 from fedsim.core.method_names import METHOD_NAMES
 from fedsim.data.files import TableFile
 from fedsim.devices.costs import Energy
+from fedsim.legacy.settings import ignored_choices
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.report.choice import values_text
 from fedsim.report.warning_kinds import print_by_kind
@@ -31,6 +32,7 @@ from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.simulation.strategy_checks import schedule_warning
 from fedsim.strategy import Reference
 from fedsim.studies.cases import cases_of
+from fedsim.studies.equal_rows import equal_row_lines
 from fedsim.studies.metric import check_metric
 from fedsim.studies.references import OF_CLIENT_MODELS, ONE_EPOCH, is_of_federations, without_federation
 from fedsim.studies.replacements import (
@@ -142,6 +144,7 @@ class Plan:
             self._warn_now(untuned)
         self._leave_out_replaced()
         self._check_concurrency()
+        self._name_unchanged_rows()
 
     def runs(
         self, method: Method, point: Mapping[str, Any], seeds: Sequence[int], fold: int | None = None
@@ -346,6 +349,14 @@ class Plan:
 
     def _kept(self, methods: Sequence[Method]) -> set[str]:
         return {override for each in methods for fitted in self._fitted_of(each) for override in fitted.kept}
+
+    def _name_unchanged_rows(self) -> None:
+        """Warn of choices that a preset ignores, and of methods or varied values with the same settings."""
+        runs = [(method, fitted.kept) for method in self.methods for fitted in self._fitted_of(method)]
+        ignored = (f"{method.label}: {line}" for method, kept in runs for line in ignored_choices(kept))
+        self.printed += dict.fromkeys(ignored)  # the composer has shown them
+        for line in equal_row_lines(self.cases, [(method, self.composer.settings(kept)[0]) for method, kept in runs]):
+            self._warn_now(line)
 
     def _check_concurrency(self) -> None:
         """Warn of methods that may train more clients than their rivals. The report finds them in the final runs."""

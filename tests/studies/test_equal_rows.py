@@ -1,0 +1,87 @@
+"""Choices that a preset ignores, and rows of a study that have the same settings."""
+
+import pytest
+
+import fedsim
+from fedsim.configuration.compose import Composer
+from fedsim.core.repeats import run_warnings
+from fedsim.studies.base_files import with_bases
+from fedsim.studies.file import read_study
+from fedsim.studies.plan import Plan
+
+pytestmark = pytest.mark.filterwarnings("ignore:strategy=.* is deprecated")
+
+SMALL = {"settings": {"problem": "quadratic", "clients": 4, "cohort": 4}, "budget": {"rounds": 2}, "seeds": [0]}
+PROX = {"strategy": "fedprox", "local.prox": 0.3}
+PRESETS = [
+    *((name, "server", "plain") for name in ("fedavgm", "fedadam", "fedadagrad", "fedyogi")),
+    *((name, "local", "sgd") for name in ("dfedsam", "dfedsam_mgs", "dfedsam_mgs strategy.gossip=2")),
+]
+
+
+def planned(methods, **more):
+    return Plan(read_study(with_bases(SMALL | {"methods": methods} | more, ())[0], {}), [], False, False)
+
+
+def equal(methods, **more):
+    return [line.partition(" the same")[0] for line in planned(methods, **more).printed if "same settings" in line]
+
+
+@pytest.mark.parametrize(("preset", "group", "choice"), PRESETS)
+def test_the_remedy_changes_the_ignored_group_and_nothing_else(preset, group, choice):
+    composer, words = Composer(), f"strategy={preset}".split()
+    with run_warnings() as warned:
+        whole = composer.settings(words)[0]
+        assert not warned
+        assert composer.settings([*words, f"{group}={choice}"])[0] == whole
+        (line,) = warned
+        remedy = composer.settings([*line.partition(", take ")[2].split(), f"{group}={choice}"])[0]
+    assert list(warned) == [line]
+    assert line.startswith(f"{group}={choice}: has no effect")
+    assert remedy != whole
+    assert remedy == whole | {group: composer.settings([f"{group}={choice}"])[0][group], "out": remedy["out"]}
+
+
+def test_a_variant_can_take_the_remedy_although_its_original_sets_rho():
+    remedy = {"like": "A", "local": "sgd", "strategy": "dfedavg", "strategy.gossip": 4}
+    methods = {"A": {"strategy": "dfedsam_mgs", "local.rho": 0.5}, "B": remedy}
+    assert equal(methods | {"C": {"strategy": "dfedavg", "strategy.gossip": 4}}) == ["B and C have"]
+
+
+def test_a_shared_choice_that_the_method_replaces_is_not_named():
+    with run_warnings() as warned:
+        methods = {"A": {}, "B": {"strategy": "fedadam", "server": "adam"}}
+        planned(methods, settings=SMALL["settings"] | {"server": "plain"})
+    assert not warned
+
+
+@pytest.mark.parametrize(
+    ("methods", "expected"),
+    [
+        ({"A": PROX, "B": {"like": "A", "strategy": "fedavg"}, "C": {}}, ["A and B have"]),
+        ({"A": {}, "B": PROX | {"local.prox": 0}, "C": {"local.epochs": 1}}, ["A and B and C have"]),
+        ({"A": {"grid": {"local.lr": [0.1, 0.2]}}, "B": {"grid": {"local.lr": [0.2, 0.1]}}}, ["A and B have"]),
+        ({"A": {}, "B": {"grid": {"local.prox": [0, 0.1]}}}, []),
+    ],
+)
+def test_equal_methods(methods, expected):
+    assert equal(methods) == expected
+
+
+def test_cases_are_named_unless_the_methods_are_equal_in_all():
+    scenarios = {"Slow": {"local.lr": 0.01}, "Fast": {"local.lr": 0.2}}
+    assert equal({"A": {}, "B": {"local.lr": 0.2}}, scenarios=scenarios) == ["A and B (Fast) have"]
+    assert equal({"A": {}, "B": {}}, scenarios=scenarios) == ["A and B have"]
+
+
+def test_varied_values_are_named_if_they_are_equal_for_all_methods():
+    methods, vary = {"A": {"strategy": "fedadam"}}, {"server": ["plain", "adam"]}
+    assert equal(methods, vary=vary) == ["vary: server=plain and server=adam give each method"]
+    assert not equal(methods | {"B": PROX}, vary=vary)
+
+
+def test_the_terminal_and_the_report_have_both_warnings(tmp_path, capsys, caplog):
+    methods = {"A": {"strategy": "fedavgm"}, "B": {"like": "A", "server": "plain"}}
+    fedsim.compare(SMALL | {"methods": methods}, out=tmp_path, jobs=1)
+    for text in (capsys.readouterr().err + caplog.text, (tmp_path / "report.md").read_text()):
+        assert text.count("server=plain: has no effect") == text.count("A and B have the same settings") == 1
