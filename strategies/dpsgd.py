@@ -40,7 +40,9 @@ class DPSGD(Peers):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        one_step = ("local.epochs", "local.momentum", "local.prox")
+        one_step = ["local.epochs", "local.prox"]
+        if not self.jobs["train"].keep_optimizer:
+            one_step.append("local.momentum")
         return {**super().unused_settings(), **dict.fromkeys(one_step, "because D-PSGD makes one local step per round")}
 
     @override

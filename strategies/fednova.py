@@ -13,8 +13,8 @@ Server      x^{t+1} = x^t + eta_g tau sum_{i in S} w_i Delta_i / tau_i with tau 
 State       none on clients, d on the server
 Traffic     1 d down, 1 d up per client and round
 Defaults    eta_g = 1 and sample weights, as in the paper
-Departures  Weight decay counts as a part of the gradient. Other optimizers than SGD are rejected, because their steps
-            are no sums of gradients with known coefficients.
+Departures  Weight decay counts as a part of the gradient. Other optimizers than SGD and a kept momentum are rejected,
+            because their steps are no sums of the task's gradients with known coefficients.
 
 Clients make different numbers of steps if they have different numbers of examples, with ``round.partial_work``, or with
 a list in ``local.epochs`` or ``local.steps``. If all make the same number, this is FedAvg.
@@ -29,7 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim import Federation, LocalSGD, Reply, reply_weights, weighted_sum
+from fedsim import ConfigError, Federation, LocalSGD, Reply, reply_weights, weighted_sum
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -63,6 +63,8 @@ class FedNova(FedAvg):
         super().__init__(local, **settings)
         self.jobs["train"].require_sgd("updates are divided by the weights of their gradients, which SGD alone defines")
         self.jobs["train"].require_common_rate("updates are normalised by their steps, and not by their rates")
+        if self.jobs["train"].keep_optimizer:
+            raise ConfigError("local.keep_optimizer=true: must be false, FedNova assumes that momentum starts at 0")
 
     def dispatch(self, fed: Federation, clients: NDArray[np.int64]) -> list[int]:
         """Note the momentum and the proximal weight of this round, which a subclass may change before its end."""

@@ -49,6 +49,7 @@ def check_numbers(rule: LocalSGD, numbers: Numbers) -> None:
             f"local.batch_size={other.batch_size}: must stay {rule.batch_size} with privacy=examples, whose noise and "
             "epsilon are computed for one batch size"
         )
+    other.keep_optimizer = False  # a kept momentum may be 0 in some tasks
     # Not a user's own method, which may take arguments.
     ours: Any = next(each for each in type(rule).__mro__ if is_fedsim(each.__module__))
     ours.__post_init__(other)

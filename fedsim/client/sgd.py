@@ -58,7 +58,7 @@ class LocalSGD(Overridable, Recorded):
 
         g <- g * min(1, clip / ||g||)                  (one norm over all parameters)
         g <- g + weight_decay * x + prox * (x - start)
-        v <- momentum * v + g                          (v = g in the first step of a task)
+        v <- momentum * v + g                          (v = 0 before a task, unless ``keep_optimizer``)
         x <- x - lr * schedule(round) * v
 
     Another ``optimizer`` than SGD replaces the formula for ``v``. All gradients are those of :meth:`client_loss`.
@@ -176,10 +176,8 @@ class LocalSGD(Overridable, Recorded):
             if not isinstance(getattr(self, name), kind):
                 raise ConfigError(f"local.{name}={getattr(self, name)!r}: must be an object of fedsim.optimizers")
         if self.uses_sgd:
-            if self.keep_optimizer:
-                raise ConfigError(
-                    "local.keep_optimizer=true: has no effect with SGD, its momentum starts at 0 in each task"
-                )
+            if self.keep_optimizer and not self.momentum:
+                raise ConfigError("local.keep_optimizer=true: has no effect with SGD, unless you set local.momentum")
         elif self.momentum:
             name = type(self.optimizer).__name__
             raise ConfigError(
@@ -189,7 +187,7 @@ class LocalSGD(Overridable, Recorded):
         elif self.keep_optimizer and self.optimizer.needs_model_parameters:
             raise ConfigError(
                 "local.keep_optimizer=true: clients cannot keep the state of a TorchOptimizer; leave it out, or take "
-                "another optimizer, such as adamw"
+                "another optimizer, such as adamw, or sgd with local.momentum"
             )
 
     # ---- before training -------------------------------------------------------------------------
@@ -332,7 +330,7 @@ class LocalSGD(Overridable, Recorded):
         """Train all clients of the stack and return what they upload, each tensor ``[n, ...]``."""
         # Plain SGD has a faster way, which gives the same result.
         changes_training = self.redefines(LocalSGD, *(name for name in TRAINING_METHODS if name != "run"))
-        if self.uploads == "delta" and self.uses_sgd and not (self.keep_model or changes_training):
+        if self.uploads == "delta" and has_stateless_sgd(self) and not (self.keep_model or changes_training):
             update = ctx.whole_update(self._terms())
             if update is not None:
                 return {"delta": update}
@@ -357,15 +355,17 @@ class LocalSGD(Overridable, Recorded):
 
     def make_steps(self, ctx: Context, x: Tensor) -> Tensor:
         """Make all steps from ``x [n, d]`` on, and return the final parameters ``[n, d]``; may overwrite ``x``."""
-        end = None
-        if self.uses_sgd and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
+        end, is_stateless = None, has_stateless_sgd(self)
+        if is_stateless and not self.redefines(LocalSGD, "one_step", "direction", "apply_gradient"):
             end = ctx.descend_all(x, self._terms())
-        elif self.uses_sgd and not self._fedsim_follows_direction and override_of_steps(self, LocalSGD) is None:
+        elif is_stateless and not self._fedsim_follows_direction and override_of_steps(self, LocalSGD) is None:
             end = self._fedsim_corrected_steps(ctx, x)
         if end is not None:
             return end
         memory = self.optimizer.start(x)
         if self.keep_optimizer:
+            if self.momentum:
+                memory["v"] = torch.zeros_like(x)
             for name, each in ctx.state.items():
                 if name.startswith(OPTIMIZER_PREFIX):
                     memory[name.removeprefix(OPTIMIZER_PREFIX)] = each
@@ -414,6 +414,8 @@ class LocalSGD(Overridable, Recorded):
         if self.momentum:
             if "v" in memory:
                 g = self.momentum * memory["v"] + g
+                if self.keep_optimizer:
+                    g = ctx.freeze(g, memory["v"])
             memory["v"] = g
         if not self.uses_sgd:
             new = self.optimizer._fedsim_step(g[: ctx.running], x, memory, ctx, self.lr)
@@ -618,6 +620,11 @@ class LocalSGD(Overridable, Recorded):
         If a user has written any of it, the trainer seeds the global random generators for each task.
         """
         return [*self.optimizer._fedsim_code(), *training_methods_of(self)]
+
+
+def has_stateless_sgd(rule: LocalSGD) -> bool:
+    """Return whether a rule's steps are SGD that keeps no momentum between tasks, as compiled steps require."""
+    return rule.uses_sgd and not (rule.keep_optimizer and rule.momentum)
 
 
 def rate_of_client(rule: LocalSGD, client: int, round: int) -> float:

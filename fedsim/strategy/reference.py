@@ -56,7 +56,7 @@ class Reference(Strategy, ABC):
         rule = self.jobs["train"].replace(uploads="model")
         if self.pools_examples:
             rule.require_common_rate("all examples are in one place")
-        self.jobs["train"] = KeptMomentum.wrapping(rule) if rule.momentum else rule
+        self.jobs["train"] = KeptMomentum.wrapping(rule) if rule.momentum and not rule.keep_optimizer else rule
         self.has_private_items = False
         """Whether the problem keeps parameters or running statistics at the clients."""
         self._replies: list[Reply] = []

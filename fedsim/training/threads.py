@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
+from fedsim.client.sgd import has_stateless_sgd
 from fedsim.communication.example_privacy import PrivateSteps
 from fedsim.core.errors import error_text, warn_once
 from fedsim.core.process.threads import Threads
@@ -223,7 +224,7 @@ class ThreadedTrainer(Trainer):
         assert cost is not None
         if self.engines:
             # The time is `work / threads` for the arithmetic, and `threads` times that of preparing a stack.
-            in_one_call = {name: self._has_kernel and rule.uses_sgd for name, rule in self._jobs.items()}
+            in_one_call = {name: self._has_kernel and has_stateless_sgd(rule) for name, rule in self._jobs.items()}
             steps = [task.steps if in_one_call[task.job] else 1 for task in group]
             wanted = math.isqrt(int(np.dot(steps, sizes)) * self._layout.size // STACK_MULTIPLICATIONS)
         else:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from fedsim.client import LocalSGD
 from fedsim.client.overrides import override_of_steps
+from fedsim.client.sgd import has_stateless_sgd
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.large_models import large_bytes, may_sum, override_of_sums
 from fedsim.strategy import Peers
@@ -27,8 +28,8 @@ def lost_shortcuts(sim: Simulation) -> Iterator[str]:
             f"{found} may keep or change the peers' models, so each peer has up to 2 more copies of its model "
             f"({2 * sim.clients * size / 1e6:.0f} MB in all). To save them, delete this method; an observer can log"
         )
-    rules = (rule for rule in strategy.jobs.values() if rule.uses_sgd and rule._private is None and sim.layout.size)
-    for found in dict.fromkeys(override_of_steps(rule, LocalSGD) for rule in rules):
+    rules = (rule for rule in strategy.jobs.values() if rule._private is None and sim.layout.size)
+    for found in dict.fromkeys(override_of_steps(rule, LocalSGD) for rule in rules if has_stateless_sgd(rule)):
         if found is not None and found.is_users:
             yield (
                 f"{found} switches off compiled local steps, which are several times as fast for small models. If a "

@@ -251,7 +251,9 @@ def _optimizer_vectors(sim: Simulation, kept: bool = False) -> int:
     """Return how many vectors the state of the optimizer has; with ``kept``, only if clients keep it."""
     counts, x = [0], torch.zeros(1, 2)
     for rule in sim.strategy.jobs.values():
-        if rule.keep_optimizer or not kept:
+        if rule.keep_optimizer and rule.momentum:
+            counts.append(1)
+        elif rule.keep_optimizer or not kept:
             with seeded(0), suppress(Exception):  # a user's optimizer may rely on the size of the model
                 counts.append(sum(each.shape == x.shape for each in rule.optimizer.start(x).values()))
     return max(counts)
