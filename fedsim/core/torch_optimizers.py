@@ -1,8 +1,11 @@
-"""The names under which configurations refer to the optimizers of ``torch.optim``."""
+"""The names under which configurations refer to the optimizers of ``torch.optim``, and their switches."""
 
 from __future__ import annotations
 
+import inspect
+import re
 from functools import cache, partial
+from typing import Any
 
 from fedsim.core.errors import ConfigError
 
@@ -21,6 +24,24 @@ def torch_optimizers() -> dict[str, type]:
     classes = [each for each in vars(optim).values() if isinstance(each, type) and optim.Optimizer in each.__mro__[1:]]
     own = [each for each in classes if each.__module__.startswith("torch.optim.")]
     return {f"{module}.{each.__name__}": each for each in own for module in ("torch.optim", each.__module__)}
+
+
+def truth_of(value: object) -> bool | None:
+    """Return what a text such as ``no`` or ``On`` means; None for other texts and values."""
+    word = value.strip().lower() if isinstance(value, str) else None
+    if word in ("yes", "y", "on", "true", "1"):
+        return True
+    return False if word in ("no", "n", "off", "false", "0", "none") else None
+
+
+def is_switch(make: Any, name: str) -> bool:
+    """Return whether a class or function declares an argument as true or false, by its type or else by its default."""
+    if (parameter := inspect.signature(make).parameters.get(name)) is None:
+        return False
+    if parameter.annotation is parameter.empty:
+        return isinstance(parameter.default, bool)
+    types = set(re.findall(r"\w+", inspect.formatannotation(parameter.annotation)))  # it may be a text
+    return types - {"typing", "Optional", "None"} == {"bool"}
 
 
 def reject_bare_optimizer(given: object) -> None:

@@ -15,6 +15,7 @@ from packaging.version import Version
 
 from fedsim.core import __version__
 from fedsim.core.introspection import argument_defaults, is_fedsim
+from fedsim.core.torch_optimizers import TORCH_OPTIMIZER, is_switch, torch_optimizers, truth_of
 
 __all__: list[str] = []
 
@@ -64,7 +65,21 @@ def set_apart(config: Mapping[str, Any], omitted: Collection[str]) -> tuple[dict
             if not (key in omitted if target is None else argument_defaults(target).get(name, older) == older):
                 continue
         apart.setdefault(release, {})[key] = section.pop(name)
+    for name in _switched_off_by_text(common.get("optimizer", {}), omitted):
+        apart.setdefault("0.12.0", {})[f"optimizer.{name}"] = common["optimizer"][name]
+        common["optimizer"][name] = False
     return common, apart
+
+
+def _switched_off_by_text(section: Mapping[str, Any], omitted: Collection[str]) -> list[str]:
+    """Return the switches of torch's optimizer with a text such as ``no``, which is true at a node of 0.11.0."""
+    names = [name for name, value in section.items() if truth_of(value) is False]
+    if not names or section.get("_target_") not in TORCH_OPTIMIZER:
+        return []
+    named = section["make"] if isinstance(section["make"], Mapping) else {"_target_": section["make"]}
+    if make := torch_optimizers().get(named["_target_"]) or _class_of(named):
+        return [name for name in names if is_switch(make, name)]
+    return [name for name in names if f"optimizer.{name}" in omitted]
 
 
 def take_back(config: dict[str, Any], apart: Mapping[str, Mapping[str, Any]]) -> tuple[str, ...]:
@@ -72,7 +87,9 @@ def take_back(config: dict[str, Any], apart: Mapping[str, Mapping[str, Any]]) ->
     known = {key: apart[each][key] for each in apart if Version(each) <= Version(__version__) for key in apart[each]}
     for key, value in known.items():
         group, _, name = key.rpartition(".")
-        (config[group] if group else config).setdefault(name, value)
+        section = config[group] if group else config
+        if key not in ADDED or name not in section:
+            section[name] = value
     return tuple(known)
 
 

@@ -16,6 +16,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError, UnknownKeyError, error_text, warn_once
 from fedsim.core.randomness import seeded
+from fedsim.core.torch_optimizers import is_switch, torch_optimizers, truth_of
 from fedsim.core.vectors import aligned_stack
 from fedsim.optimizers.base import Memory, ModelCopies, Optimizer
 
@@ -75,7 +76,11 @@ class TorchOptimizer(Optimizer):
         return [self, self.make]
 
     def _arguments(self) -> dict[str, Any]:
-        return {name: value for name, value in own_attributes(self).items() if name != "make"}
+        arguments = {name: value for name, value in own_attributes(self).items() if name != "make"}
+        for name, value in arguments.items():  # the attributes stay texts, as in the settings of stored runs
+            if truth_of(value) is False and is_switch(self.make, name):
+                arguments[name] = False
+        return arguments
 
     def _made(self, copies: ModelCopies, parameters: Sequence[nn.Parameter], lr: float) -> list[Any]:
         """Return new optimizers of the parameters."""
@@ -157,6 +162,14 @@ class TorchSteps:
                 self.rates[number] = group["lr"] / factor
 
 
+def _check_switches(made: Any) -> None:
+    """Reject a text that would switch on an option of torch without meaning it, also one that ``make`` passes on."""
+    for kind in set(type(made).__mro__) & set(torch_optimizers().values()):
+        for name, value in (item for group in made.param_groups for item in group.items()):
+            if isinstance(value, str) and value and not truth_of(value) and is_switch(kind, name):
+                raise ConfigError(f"optimizer.{name}={value}: must be true or false")
+
+
 def try_steps(optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: float) -> None:
     """Make a step along a random gradient, and warn if ``make`` ignores its rate. Arguments as for ``TorchSteps``.
 
@@ -168,6 +181,8 @@ def try_steps(optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: flo
         with seeded(0):
             halved = TorchSteps(optimizer, copies, x, lr / 2).rates
             steps = TorchSteps(optimizer, copies, x, lr)
+            for each in steps._optimizers:
+                _check_switches(each)
             if lr and steps.rates == halved:
                 warn_once(f"{setting}: no parameter group has a rate that depends on lr, so local.lr has no effect")
             remedy = "take an optimizer whose step() needs no closure, and only dense gradients"

@@ -152,3 +152,16 @@ class TestRealCode:
         assert deployed(
             use_releases(sites_grid(tmp_path / "0.7.0", "rounds=4"), None, "0.7.0"), observer=change
         ).finished
+
+
+def own_optimizer(model, lr, centered=False, mode="on"): ...
+
+
+def test_older_nodes_get_false_for_a_switch_with_the_text_no(monkeypatch):
+    for make in ("torch.optim.RMSprop", f"{__name__}.own_optimizer"):
+        section = {"_target_": "fedsim.optimizers.TorchOptimizer", "make": make, "centered": "no", "mode": "off"}
+        assert for_older_nodes({"optimizer": section}) == {"optimizer": section | {"centered": False}}
+    first = DeploymentConfig({"optimizer": section}, {}).run_config()
+    monkeypatch.delitem(sys.modules, __name__)  # as in `fedsim resume`
+    assert DeploymentConfig.parse(first).config == {"optimizer": section}
+    assert DeploymentConfig.parse(first).run_config() == first

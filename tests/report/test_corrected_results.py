@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from support.releases import unpacked
 from support.small_federation import FEATURES, problem, simulate, small
-from support.written_runs import write_run
+from support.written_runs import made_up_run, write_run
 
 import fedsim
 from fedsim.problems.models import Mlp
@@ -150,3 +150,11 @@ def test_an_input_that_has_changed_between_runs_is_named(
     lines = make_report({"Ours": tmp_path}, warn=lambda _: None).warnings
     wanted = [True] if second == "b" else []
     assert ["org/base" in line and "(aaaaaaaa, bbbbbbbb)" in line for line in lines] == wanted
+
+
+@pytest.mark.parametrize("value", ["no", "yes", False])
+def test_only_a_text_for_false_has_switched_an_option_on(value: Any) -> None:
+    run = made_up_run(
+        config={"optimizer": {"_target_": "fedsim.optimizers.TorchOptimizer", "centered": value}}, loss=[1]
+    )
+    assert ("a text such as no" in across(run, "0.11.0", "0.12.0")) == (value == "no")

@@ -254,3 +254,29 @@ def test_an_unused_rate_and_the_restarts_of_a_baseline_are_named(caplog):
     run(TorchOptimizer(lambda model, lr: optim.Adam(model.parameters())), Centralized, local={"steps": 2})
     assert "local.lr has no effect" in caplog.text
     assert "a new optimizer in each round" in caplog.text
+
+
+def with_default(model, lr, centered=False, mode="on"):
+    assert mode == "off"
+    return optim.RMSprop(model.parameters(), lr, centered=centered)
+
+
+def with_type(model, lr, centered: "bool | None", mode: "bool | str" = True):
+    return with_default(model, lr, centered, mode)
+
+
+def passing_on(model, lr, **more):
+    return optim.RMSprop(model.parameters(), lr, **more)
+
+
+@pytest.mark.parametrize(("text", "meant"), [("no", False), ("Off", False), ("false", False), ("yes", True)])
+@pytest.mark.parametrize("make", [optim.RMSprop, partial(with_default, mode="off"), partial(with_type, mode="off")])
+def test_a_text_for_a_switch_means_what_it_says(make, text, meant):
+    done = run(TorchOptimizer(make, centered=text), local={"lr": RATES, "batch_size": None})
+    torch.testing.assert_close(done.model, by_loop(partial(passing_on, centered=meant), 1))
+
+
+@pytest.mark.parametrize(("make", "name", "text"), [(optim.Adam, "foreach", "never"), (passing_on, "centered", "no")])
+def test_any_other_text_that_reaches_a_switch_is_rejected(make, name, text):
+    with pytest.raises(ConfigError, match=f"^optimizer.{name}={text}: must be true or false"):
+        run(TorchOptimizer(make, **{name: text}))

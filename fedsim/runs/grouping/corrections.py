@@ -35,6 +35,7 @@ from fedsim.core.special_cases import (
     TRIED_STATISTICS,
     UNPADDED,
 )
+from fedsim.core.torch_optimizers import TORCH_OPTIMIZER, truth_of
 from fedsim.legacy.unrecorded import unrecorded_gaps
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.guarantee import EXAMPLE, guarantee_of
@@ -99,6 +100,11 @@ def _has_foreign_module(run: Run) -> bool:
 def _may_have_dropped_twice(run: Run) -> bool:
     rules = [str(each.get("_target_", "fedsim.")) for _, each in sections(run.config) if each.get("drop_last") is True]
     return began_in(run) >= (0, 5) and any(not each.startswith("fedsim.") for each in rules)
+
+
+def _gave_text_for_false(run: Run) -> bool:
+    optimizers = [each for _, each in sections(run.config) if each.get("_target_") in TORCH_OPTIMIZER]
+    return any(truth_of(value) is False for each in optimizers for value in each.values())
 
 
 def _resumed_with_module(run: Run) -> bool:
@@ -548,6 +554,7 @@ CORRECTIONS = (
     ),
     CorrectedResult("0.11.0", lambda run: SLICED_MASK in run.manifest, "metrics took the slices of a mask for labels"),
     CorrectedResult("0.11.0", lambda run: EQUAL_GRAPHS in run.manifest, "graphs of all sizes had the same FLOPs"),
+    CorrectedResult("0.12.0", _gave_text_for_false, "a text such as no was true, if it is a torch optimizer's switch"),
 )  # fmt: skip
 
 
