@@ -55,7 +55,10 @@ VARIANT = {"like": "Ours", "local.prox": 0}
     ("content", "expected"),
     [
         ({"base": TUNED, "methods": {"V": VARIANT}}, [(0.1, 0), (0.03, 0)]),
-        ({"base": TUNED, "methods": {"V": {"like": "W"}, "W": VARIANT, "Ours": None}}, [(0.1, 0), (0.03, 0)]),
+        (
+            {"base": TUNED, "methods": {"V": {"like": "W", "local.steps": 2}, "W": VARIANT, "Ours": None}},
+            [(0.1, 0), (0.03, 0)],
+        ),
         (TUNED | {"methods": {"Ours": OURS, "V": VARIANT}}, [(0.1, 0), (0.03, 0)]),
         ({"base": TUNED, "methods": {"V": {"like": "Ours", "local.lr": 1}}}, [(1, 0.5)] * 2),
         ({"base": TUNED, "methods": {"V": VARIANT | {"grid": GRID}}}, [(0.01, 0), (0.03, 0)] * 2),
@@ -99,7 +102,13 @@ def test_a_wrong_like_is_rejected(methods, message):
 
 
 def test_one_warning_names_each_untuned_row_and_key():
-    methods = {"A": {"strategy": "fedprox"}, "B": {}, "C": {"local.lr": 0.1}, "D": {"grid": GRID}, "Ours": None}
+    methods = {
+        "A": {"strategy": "fedprox"},
+        "B": {},
+        "C": {"local.lr": 0.1, "local.steps": 2},
+        "D": {"grid": GRID},
+        "Ours": None,
+    }
     (line,) = planned({"base": TUNED, "methods": methods}).printed
     assert ": A (local.lr, local.prox); B (local.lr). " in line
     assert not planned({"base": TUNED, "methods": {"B": {}}}, clients=4).printed  # the tuned rate is the default
