@@ -109,11 +109,12 @@ class TimedSession:
         terminalreporter.write_line(f"Ran {len(self.measured):,} of all {len(existing):,} cases.")
         if self.config.option.record:
             recorded = {case: seconds for case, seconds in self.history.times.items() if case in existing}
-            measured = {case: self.measured[case] for case in self.passed}
+            speed = times.speed_of_machine()
+            measured = {case: speed * self.measured[case] for case in self.passed}
             (self.config.rootpath / times.PATH).write_text(times.as_text(times.updated(recorded, measured)))
         elif unknown := self.passed - self.history.times.keys():
             files = " ".join(sorted({case.file for case in unknown}))
-            terminalreporter.write_line(f'To record the times of the new ones: make all T="{files}"')
+            terminalreporter.write_line(f'To record the times of the new cases: make all T="{files}"')
 
     def _existing(self) -> set[Case]:
         """Return the collected cases, and the recorded ones of the files that were not collected whole."""

@@ -23,8 +23,9 @@ class Budget(NamedTuple):
     cheapest: float
 
 
-TEST = Budget(total=300, new=50, cheapest=160)
-CHECK = Budget(total=1700, new=400, cheapest=300)
+# These leave room for a machine with half the speed of the recorded times, such as a Xeon at 2 GHz.
+TEST = Budget(total=200, new=30, cheapest=125)
+CHECK = Budget(total=1050, new=200, cheapest=150)
 
 
 def select(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import timeit
 import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -57,6 +58,14 @@ def as_text(times: Mapping[Case, float]) -> str:
                 line += f"\t{seconds:g}s {' '.join(case.parameters for case in cases)}".rstrip()
             lines.append(line)
     return "\n".join(lines) + "\n"
+
+
+def speed_of_machine() -> float:
+    """Return the factor from this machine's seconds to the recorded ones, which are those of an AMD EPYC.
+
+    Without it, a recording on another machine would rewrite all times, and change how many cases fit a budget.
+    """
+    return 0.006 / min(timeit.repeat("sorted({str(n): [n] for n in range(20_000)})", number=1, repeat=50))
 
 
 def updated(times: Mapping[Case, float], measured: Mapping[Case, float]) -> dict[Case, float]:
