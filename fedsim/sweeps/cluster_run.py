@@ -21,6 +21,7 @@ from fedsim.sweeps.failures import Failure
 from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.node_run import Ended, NodeJob, read_files, rejection, write_files
 from fedsim.sweeps.outdated import set_aside
+from fedsim.sweeps.retries import FirstRun
 from fedsim.sweeps.shared_folder import is_held
 
 __all__: list[str] = []
@@ -51,7 +52,7 @@ class ClusterRun:
     anew: bool = False
 
     def __post_init__(self) -> None:
-        self._first_marker, self._first_result = self._marker(), result_stamp(self.path)
+        self._first_run, self._first_result = FirstRun(self.path), result_stamp(self.path)
 
     @property
     def gpus(self) -> int:
@@ -74,17 +75,9 @@ class ClusterRun:
         """Return whether the run has been completed since it was planned, also by another command."""
         return result_stamp(self.path) not in ("", self._first_result)
 
-    def _marker(self) -> tuple[int, int] | None:
-        """Return a value that changes when a new run takes over the folder, but not at a resume."""
-        try:
-            status = (self.path / MARKER).stat()
-        except OSError:
-            return None
-        return status.st_ino, status.st_mtime_ns
-
     def job(self, inputs: Inputs, with_files: bool) -> NodeJob:
         """Return the next attempt. Checkpoints may be large, so they are only included ``with_files``."""
-        overwrite = self.config["overwrite"] and self._marker() == self._first_marker  # a retry continues the new run
+        overwrite = self.config["overwrite"] and not self._first_run.is_replaced()
         config = {**self.config, "overwrite": overwrite}
         job = NodeJob(self.path.absolute(), config, self.choices, {}, files={}, anew=self.anew)
         if overwrite or self.anew or not (self.path / "config.yaml").exists():

@@ -272,6 +272,7 @@ class MemberRunner:
         warn: prints the warning about ``values``.
         check_identity: may reject a prepared run before any file is written or deleted.
         lines: makes the line of ``verbose``.
+        has_overwritten: whether an earlier attempt has applied ``overwrite``, so that this one continues its run.
     """
 
     allow_changes: bool = False
@@ -294,6 +295,7 @@ class MemberRunner:
     warn: Warn = print_once
     check_identity: IdentityCheck | None = None
     lines: RunLines = field(default_factory=RunLines)
+    has_overwritten: bool = False
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Call :meth:`run` for the present job of Hydra.
@@ -331,6 +333,8 @@ class MemberRunner:
         shown_texts().update(self.shown)
         for text in self.early_warnings.get(member_key(values, choices), ()):
             keep_for_run(text)
+        if self.has_overwritten:
+            values = {**values, "overwrite": False}
         while True:
             assembly = Assembly({**values, "out": str(path)}, choices)
             self.readings.choose(assembly, path)

@@ -25,10 +25,12 @@ from fedsim.core.errors import FedsimError, Interrupted, error_text
 from fedsim.core.files import shown
 from fedsim.runs import is_complete, print_warning
 from fedsim.runs.foreign_handlers import ForeignHandlers
+from fedsim.runs.loading import MARKER
 from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Outcome, run_folder
 from fedsim.sweeps.naming import subdir
+from fedsim.sweeps.retries import FirstRun
 from fedsim.sweeps.stops import Stop, StoppedError
 
 __all__: list[str] = []
@@ -92,12 +94,15 @@ class OtherLauncher(Launcher):
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
         """Execute the runs. Raises a :class:`StoppedError` at the end if some were stopped."""
         results, stops = [], {}
+        first_runs = {Path(each): FirstRun(Path(each)) for each, _, files in os.walk(self._folder) if MARKER in files}
         for number, result in enumerate(self._results(job_overrides, initial_job_idx), initial_job_idx):
             overrides = job_overrides[number - initial_job_idx]
             path, pool = self._folder_and_pool(result, overrides, number)
             if isinstance(error := _error_of(result), JobError) and error.args[0].was_killed:
                 print_warning(f"{path.name}: {error}; it is tried once more")
-                (result,) = self._results([overrides], number)
+                has_overwritten = path not in first_runs or first_runs[path].is_replaced()
+                with _replaced(self._runner, "has_overwritten", has_overwritten):
+                    (result,) = self._results([overrides], number)
                 error = _error_of(result)
             if error is None:
                 self._runner.outcomes[path.name] = Outcome(overrides, "complete", result.return_value)

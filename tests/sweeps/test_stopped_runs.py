@@ -275,3 +275,13 @@ def test_a_repeated_search_takes_its_scores_from_the_stored_runs(submitted: list
     first = results.read_text()
     fedsim.sweep(*words, SUBMITIT)
     assert (submitted, results.read_text()) == ([], first)
+
+
+@pytest.mark.parametrize("launcher", ["hydra/launcher=fedsim", "+hydra.job.env_set.A=b", SUBMITIT])
+def test_a_retry_continues_the_run_that_has_overwritten_the_old_one(launcher: str) -> None:
+    (old,) = fedsim.sweep(*SWEEP, "local.lr=0.1", HERE)
+    Path("rounds").unlink()
+    happen(KILL)
+    (new,) = fedsim.sweep(*SWEEP, "local.lr=0.1", "checkpoint.events=1", "overwrite=true", launcher)
+    assert [each.split()[1] for each in rounds()] == ["1", "2", "2", "3", "4"]
+    assert hashes(new) == hashes(old)
