@@ -25,7 +25,7 @@ LIMITS = ("rounds", *BUDGETS, "target", "patience")
 """The settings that end a run, which are the fields of :class:`fedsim.Stop`."""
 
 FINAL_STATE = "final_state"
-"""Key of a manifest: True if the folder ``checkpoint`` has the state at the end of the run."""
+"""Key of a manifest: True if the run has saved the state at its end. It may have been deleted since."""
 
 
 def cut_short(config: Mapping[str, Any], choices: Any, stopped: Any) -> str | None:
@@ -61,6 +61,11 @@ def has_final_state(run: Run) -> bool:
     if run.path is None or run.manifest.get(FINAL_STATE) is not True:
         return False
     return (run.path / IDENTITY_FILE).is_file() and any(run.path.glob("checkpoint/checkpoint-*"))
+
+
+def awaits_budget(run: Run) -> bool:
+    """Return whether a run is a study's copy of a shorter one, which gets its new limits when it is resumed."""
+    return not run.finished and run.manifest.get(FINAL_STATE) is True
 
 
 def load_continuable(path: Path) -> Run:

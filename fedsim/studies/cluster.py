@@ -11,8 +11,8 @@ from fedsim.pool.job import warn_if_temporary
 from fedsim.problems.data_use import opening_lines
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.storage.pause import Pause
+from fedsim.studies.kept_states import keeping_states
 from fedsim.studies.launch import folders_of
-from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.checks import print_about_data, print_alike_once
 from fedsim.sweeps.cluster import ClusterRuns, join
@@ -53,7 +53,7 @@ class ClusterLaunch:
         paths, index, inputs = folders_of(runs, folder), Index(folder, columns), Inputs()
         waiting = [
             ClusterRun(paths[run.name], run.config, run.choices, run.overrides)
-            for run in _incomplete(continue_shorter(runs, paths, folder), paths, inputs)
+            for run in _incomplete(runs, paths, inputs)
         ]
         if not waiting:
             return
@@ -67,6 +67,7 @@ class ClusterLaunch:
             for run in waiting:
                 index.add(run.path.name, run.config, run.choices, "waiting")
             runner = MemberRunner(self.allow_changes, verbose=self.verbose, pause=pause, offers_redo=False)
+            runner.keeping_states = keeping_states(runs, folder)
             cluster = ClusterRuns(runner, index, inputs, self.jobs, restarts=True)
             cluster.run(waiting)
         if cluster.stops:

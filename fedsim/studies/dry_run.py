@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from fedsim.configuration.assemble import Assembly
@@ -15,9 +15,9 @@ from fedsim.runs.pause_marks import PAUSED
 from fedsim.runs.status import DONE, WAITING, statuses_of
 from fedsim.studies.cluster import ClusterLaunch
 from fedsim.studies.jobs import conflict_text, job_versions, other_versions
-from fedsim.studies.longer import shorter_runs
-from fedsim.studies.plan import Plan
-from fedsim.studies.run_cache import DryCache, trial_key
+from fedsim.studies.longer import Shorter, not_continued, shorter_runs
+from fedsim.studies.plan import Plan, PlannedRun
+from fedsim.studies.run_cache import DryCache, not_copied, trial_key
 from fedsim.studies.stage_runs import Launcher, StageRuns
 from fedsim.studies.stages import Stages
 from fedsim.sweeps.checks import print_alike_once
@@ -27,7 +27,9 @@ from fedsim.sweeps.members import MemberRunner
 __all__: list[str] = []
 
 
-def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool) -> Forecast:
+def dry_study(
+    plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool, bases: Sequence[Path]
+) -> Forecast:
     """Print and return what a study would do.
 
     Raises:
@@ -35,7 +37,7 @@ def dry_study(plan: Plan, given_folder: Path | None, launch: Launcher, allow_cha
     """
     folder = given_folder or unused_folder()
     stages = Stages(plan, folder, launch, allow_changes)
-    stages.cache = cache = DryCache(plan, folder, allow_changes)
+    stages.cache = cache = DryCache(plan, folder, allow_changes, bases)
     if others := other_versions(folder, job_versions(cache.versions())):
         print_warning(f"{conflict_text(folder, others)}; this one would wait, and repeat that job's later runs, too")
         cache.waits = True
@@ -66,16 +68,15 @@ def _intents(
     """Yield the intent for each run of a stage, by the checks of its launcher."""
     on_cluster, runs = isinstance(stages.launch, ClusterLaunch), stage.placed()
     runner = MemberRunner(stages.allow_changes or on_cluster, offers_redo=False)
-    doubts, paths = list[str](), {path.name: path for path in runs}
-    longer = {run.name for run, _ in shorter_runs([*runs.values()], paths, stage.folder)}
-    statuses = statuses_of(filter(None, map(cache.location, runs)))
+    doubts, shorter = list[str](), shorter_runs(runs, stage.folder, cache)
+    copied = {path for path, obstacle in cache.of_base.items() if not obstacle}
+    statuses = statuses_of(filter(None, map(cache.location, runs.keys() - copied)))
     for path, run in runs.items():
         location = cache.location(path)
-        if run.name in longer:
-            yield path, Intent(CONTINUE, "larger budget")
+        if path in copied:
+            yield path, Intent(REUSE, "from the base", DONE)
         elif location is None or not location.exists():
-            edits = cache.edits_of(run, stage.folder)
-            yield path, after_edits(edits) if edits else Intent(START)
+            yield path, _intent_of_new(run, path, cache, shorter.get(path))
         elif path in pruned:
             yield path, Intent(REUSE, "pruned", DONE)
         else:
@@ -83,6 +84,19 @@ def _intents(
             action = cache.inputs.action_for(assembly, location, runner, doubts.append, whole=False)
             yield path, intent_of(action, statuses[location], run.config["overwrite"])
     print_alike_once(doubts)
+
+
+def _intent_of_new(run: PlannedRun, path: Path, cache: DryCache, shorter: Shorter | None) -> Intent:
+    """Return the intent for a run whose folder would be empty."""
+    if shorter and not shorter.obstacle:
+        return Intent(CONTINUE, "larger budget")
+    if edits := cache.edits_of(run, path.parent):
+        return after_edits(edits)
+    if path in cache.of_base:
+        return Intent(START, not_copied(cache.of_base[path]))
+    if shorter:
+        return Intent(START, not_continued(shorter.obstacle))
+    return Intent(START)
 
 
 def _may_be_stored(plan: StudyPlan, tuning: StageRuns, spare: Counter[str]) -> dict[str, int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from fedsim.studies.result import FINAL, TUNING, TUNING_FILE
 from fedsim.studies.study import Study
 
 EDITED = "claims edited after the results"
+AFTER_BASE = "stated after the results of the base"
 
 
 def default_criterion(study: Study, folder: Path, rerun: bool) -> str:
@@ -74,6 +75,20 @@ def with_marks(study: Study, first: StudyRecord) -> tuple[Study, list[str]]:
         changes.append(change)
     line = f"the target was changed after results existed ({'; '.join(changes)}); confirm the result with new seeds"
     return replace(study, claims=claims), [line] if edited else []
+
+
+def with_known_results(study: Study, known: Collection[tuple[str, str]]) -> Study:
+    """Mark the claims about the methods, by label and scenario, that have results from a base."""
+    if study.tuned_base and study.stated and not study.stated.tuned_base:
+        return study  # the base itself has stated the claims, and marked them if that was too late
+    claims = []
+    for claim in study.claims:
+        labels = {label for label, scenario in known if scenario in claim.scenarios or not claim.scenarios}
+        changed = list(claim.changed)
+        if labels & {claim.method, *claim.against} and AFTER_BASE not in changed:
+            changed.append(AFTER_BASE)
+        claims.append(replace(claim, changed=changed))
+    return replace(study, claims=claims)
 
 
 def _targets(cases: Sequence[Case]) -> dict[str, str]:

@@ -20,7 +20,7 @@ from fedsim.configuration.overrides import parse
 from fedsim.core.shell import quoted
 from fedsim.runs import Run, is_complete, load
 from fedsim.runs.storage.pause import Pause
-from fedsim.studies.longer import continue_shorter
+from fedsim.studies.kept_states import keeping_states
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import TUNING
 from fedsim.sweeps.checks import RunChecks, print_alike_once
@@ -74,8 +74,8 @@ class Launch:
             config.hydra.sweep.dir = parse([in_folder])[0].value()
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
-        runs = continue_shorter(runs, paths, folder)
         runner = MemberRunner(self._allow_changes, verbose=self._verbose, pause=pause, offers_redo=False)
+        runner.keeping_states = keeping_states(runs, folder)
         checks = RunChecks()
         runner.final_runs = self.final_runs if folder.name == TUNING and pause is None else 0
         doubts: list[str] = []

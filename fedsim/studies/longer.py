@@ -2,86 +2,121 @@
 
 from __future__ import annotations
 
-import contextlib
-import shutil
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any, NamedTuple
 
-from fedsim.configuration.assemble import Assembly
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
-from fedsim.runs import Run, load_all, print_warning
+from fedsim.runs import Run, print_warning
+from fedsim.runs.limits import has_final_state
 from fedsim.runs.pause_marks import pause_status
+from fedsim.runs.provenance.identity import config_sha256, hashed_settings
+from fedsim.runs.provenance.places import without_places
+from fedsim.runs.storage.checkpoint import is_intact
+from fedsim.studies.copies import copy_run, why_not_copied
+from fedsim.studies.kept_states import release_states
 from fedsim.studies.plan import PlannedRun
-from fedsim.sweeps.checks import RunChecks
-from fedsim.sweeps.members import Action, next_action
-from fedsim.sweeps.naming import member_key
+from fedsim.studies.run_cache import RunCache
+from fedsim.sweeps.outdated import is_written
 
 
-def continue_shorter(runs: Sequence[PlannedRun], paths: Mapping[str, Path], folder: Path) -> list[PlannedRun]:
-    """Copy shorter runs to the ``paths`` of the runs that can continue them, and return the runs to launch."""
-    continued = {}
-    for run, source in shorter_runs(runs, paths, folder):
-        with contextlib.suppress(OSError):  # then the run starts anew
-            if source != paths[run.name]:
-                _copy_as_stopped(source, paths[run.name])
-            continued[run.name] = run
-    if continued:
-        print_warning(f"{folder.name}: {len(continued)} of {len(runs)} runs continue from a smaller budget")
-    return [continued.get(run.name, run) for run in runs]
+class Shorter(NamedTuple):
+    """A stored run with a smaller budget, and why it cannot be continued; empty if it can."""
+
+    run: Run
+    obstacle: str
 
 
-def shorter_runs(
-    runs: Sequence[PlannedRun], paths: Mapping[str, Path], folder: Path
-) -> Iterator[tuple[PlannedRun, Path]]:
-    """Yield each run that can continue a shorter one, as it is then launched, and the folder of that one."""
-    kept = sorted({each.parents[1] for each in folder.glob("[!.]*/checkpoint/checkpoint-*")})
-    stored = {each.path: each for each in load_all(kept, lambda _: None, unfinished=True)}
-    # The copy of a run that the study still needs would be taken for that run.
-    sources = [each for path, each in stored.items() if path not in paths.values() and not pause_status(path)]
-    checks = RunChecks()
-    for run in runs:
-        path = paths[run.name]
-        if run.config["overwrite"] or (path.exists() and path not in stored):
+def continue_shorter(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache) -> None:
+    """Copy shorter runs to the folders of the runs that can continue them, and say why the others start again."""
+    sources, obstacles = [], Counter[str]()
+    for path, shorter in shorter_runs(runs, folder, cache).items():
+        if obstacle := shorter.obstacle or copy_run(shorter.run, path, to_continue=True):
+            obstacles[obstacle] += 1
+        else:
+            sources.append(shorter.run)
+    if sources:
+        print_warning(f"{folder.name}: {len(sources)} of {len(runs)} runs continue from a smaller budget")
+    release_states(sources, folder)
+    for obstacle, count in obstacles.items():
+        print_warning(f"{folder.name}: {count} of {len(runs)} runs start again: {not_continued(obstacle)}")
+
+
+def not_continued(obstacle: str) -> str:
+    """Return the reason why runs start from the beginning."""
+    return f"shorter runs cannot be continued, because {obstacle}"
+
+
+def shorter_runs(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache) -> dict[Path, Shorter]:
+    """Return for the new runs of a stage the longest shorter run that can be continued, or else the longest one."""
+    found, stored = {}, cache.runs_of(folder)
+    for path, run in runs.items():
+        if run.config["overwrite"] or cache.is_taken(path):
             continue
         budget = next(key for key in limited_costs() if run.config[key] is not None)
-        # If the path is taken, the study may have been stopped after it had made the copy.
-        shorter = [each for each in ([stored[path]] if path in stored else sources) if _is_start_of(run, each, budget)]
+        shorter = [each for each in stored if _is_shorter(each, run, budget) and cache.has_places_of(run, each)]
         for source in sorted(shorter, key=lambda each: -each.config[budget]):
-            assert source.path is not None
-            config = {**run.config, "checkpoint": {**run.config["checkpoint"], "keep_final": True}}
-            assembly = Assembly({**config, "out": None}, run.choices)
-            with contextlib.suppress(FedsimError, OSError):  # with other code or data, the run starts anew
-                if next_action(assembly, source.path, False, checks.data_of(assembly)) is Action.RESUME:
-                    overrides = [*run.overrides, "checkpoint.keep_final=true"]
-                    yield run._replace(overrides=overrides, config=config), source.path
-                    break
+            obstacle = _obstacle(source, run, budget) or why_not_copied(source, run, cache.inputs) or _lack(source)
+            if not obstacle:
+                found[path] = Shorter(source, "")
+                break
+            found.setdefault(path, Shorter(source, obstacle))
+    cache.inputs.forget_data()
+    return found
 
 
-def _is_start_of(run: PlannedRun, stored: Run, budget: str) -> bool:
-    """Return whether a stored run differs only in a smaller budget, on which nothing but its end has depended."""
-    limit, manifest = stored.config.get(budget), stored.manifest
+def _is_shorter(stored: Run, run: PlannedRun, budget: str) -> bool:
+    """Return whether a stored run differs only in a smaller budget, and in settings that have the budget's value."""
+    limit = stored.config.get(budget)
     if not isinstance(limit, int | float) or limit >= run.config[budget] or stored.seed != run.config["seed"]:
         return False
-    # A schedule that is as long as the run is another setting. The user's code may have read `fed.round_limit`.
-    if member_key({**run.config, budget: limit}, run.choices)[0] != manifest.get("config_sha256"):
+    if stored.manifest["choices"].get("strategy") != run.choices.get("strategy"):
         return False
-    has_read = budget == "rounds" and manifest.get("own_code") and manifest.get("read_round_limit", True)
-    may_have_planned = stored.setting("privacy.epsilon") or has_read
-    if may_have_planned or manifest.get("changed_on_resume"):
-        return False
+
+    def is_alike(old: Any, new: Any) -> bool:
+        if isinstance(old, Mapping) and isinstance(new, Mapping):
+            return all(is_alike(old[key], new[key]) for key in old.keys() & new.keys())  # releases add keys
+        return bool(old == new or (old, new) == (limit, run.config[budget]))
+
+    return is_alike(hashed_settings(without_places(stored.config)), hashed_settings(without_places(run.config)))
+
+
+def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
+    """Return why a shorter run may not be the beginning of a planned one; empty if it is."""
+    manifest = stored.manifest
+    if status := pause_status(stored.path):
+        return f"they were {status}"
+    if config_sha256({**run.config, budget: stored.config[budget]}) != config_sha256(stored.config):
+        return "another setting differs, too, such as the length of a schedule"
+    if stored.setting("privacy.epsilon"):
+        return "privacy.epsilon has chosen their noise for the old budget"
+    if budget == "rounds" and manifest.get("own_code") and manifest.get("read_round_limit", True):
+        return "your code may have planned with fed.round_limit"
     try:
         used, stopped = stored.column(limited_costs()[budget].column)[-1], stored.summary.get("stopped")
     except (FedsimError, LookupError):
-        return False
-    return stopped in (budget, None) and bool(used < run.config[budget])  # a round may overshoot a limit
+        return "their results cannot be read"
+    if stopped not in (budget, None):
+        return f"they were stopped by {stopped}"
+    if used >= run.config[budget]:
+        return "their last round has overshot the new budget"
+    return ""
 
 
-def _copy_as_stopped(source: Path, path: Path) -> None:
-    """Copy a run, completely or not at all. Without its manifest, the copy never counts as a result."""
-    with tempfile.TemporaryDirectory(prefix=".draft-", dir=path.parent) as temporary:
-        draft = Path(temporary, "run")
-        shutil.copytree(source, draft, symlinks=True)
-        (draft / "manifest.json").unlink(missing_ok=True)
-        draft.rename(path)
+def _lack(stored: Run) -> str:
+    """Return why a run has no state from which a copy can go on; empty if it has one."""
+    path = stored.path
+    assert path is not None
+    if is_written(path):
+        return "another job is making them"
+    checkpoints = list(path.glob("checkpoint/checkpoint-*"))
+    if not checkpoints or (stored.finished and not has_final_state(stored)):
+        return (
+            "they have not kept their last state; by default only long final runs do, within limits of space, and "
+            "with checkpoint.keep_final=true all runs"
+        )
+    if not any(map(is_intact, checkpoints)):
+        return "their checkpoint is damaged"
+    return ""

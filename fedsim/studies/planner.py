@@ -12,7 +12,9 @@ from fedsim.core.errors import FedsimError
 from fedsim.report.choice import NO_VALUES, Choice, values_text
 from fedsim.runs.grouping.cases import case_list
 from fedsim.runs.grouping.study_plan import MethodPlan, StudyPlan
+from fedsim.runs.storage.directory import FROM_BASE
 from fedsim.studies.cases import cases_of
+from fedsim.studies.edits import with_known_results
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.search import Search
 from fedsim.studies.stage_runs import StageRuns, StoredRuns
@@ -41,7 +43,7 @@ class Planner:
         self._final.place([run for runs in final.values() for run in runs])
         self._tuning.place([run for each in tuning.searches.values() for trial in each.trials for run in trial.planned])
         methods, cases = [], []
-        for case, alone in cases_of(study):
+        for case, alone in cases_of(self.marked(final)):
             always = [each.text for each in study.limitations if not each.when]
             cases.append(replace(case, groups={each.label: [] for each in alone.methods}, limitations=always))
             for method in alone.methods:
@@ -61,6 +63,18 @@ class Planner:
             caveats=list(self._caveats),
             replaced=self._tuning.replaced | self._final.replaced,
         )
+
+    def marked(self, final: Mapping[str, Sequence[PlannedRun]]) -> Study:
+        """Return the study with a mark on the claims about those of its :func:`final_runs` that come from a base."""
+        known = set()
+        for case, alone in self._plan.cases:
+            for method in alone.methods:
+                runs = (
+                    run for fold in self._plan.folds[method.name] for run in final.get(in_fold(method.name, fold), ())
+                )
+                if any((self._final.path_of(run) / FROM_BASE).exists() for run in runs):
+                    known.add((method.label, case.scenario))
+        return with_known_results(self._study, known)
 
     def _with_tuning(self, entry: MethodPlan, search: Search, choice: Choice | None) -> MethodPlan:
         trials = {_text(each.values): _paths(self._tuning, each.planned) for each in search.trials}

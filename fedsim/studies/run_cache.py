@@ -1,6 +1,6 @@
 """The stored runs of a study as a cache: a planned run gets the stored one that is made of the same content.
 
-This module chooses the folders, and moves runs between the stages and ``.outdated``.
+This module chooses the folders, moves runs between the stages and ``.outdated``, and takes runs from the bases.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 from typing_extensions import override
 
 from fedsim.runs import Run, load
+from fedsim.runs.limits import awaits_budget
 from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.identity import config_sha256
@@ -25,6 +26,8 @@ from fedsim.runs.provenance.loaded_data import loaded_sha256
 from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places
 from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, file_hashes, stored_files, strategy_hashes
 from fedsim.runs.storage.recompute import home
+from fedsim.studies.base_runs import base_runs
+from fedsim.studies.copies import copy_run, why_not_copied
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import FINAL, TUNING
 from fedsim.sweeps.checks import RunChecks
@@ -39,6 +42,7 @@ from fedsim.sweeps.outdated import (
     earlier_runs,
     is_written,
     readable_runs,
+    runs_text,
     set_aside,
 )
 
@@ -120,6 +124,11 @@ def _successors(path: Any, present: Iterable[Any]) -> list[Any]:
     return [each for each in present if each == path]
 
 
+def not_copied(obstacle: str) -> str:
+    """Return the reason why runs are trained although a base has them."""
+    return f"the base's runs are not used, because {obstacle}"
+
+
 def _sample_of(plan: Plan) -> Iterable[PlannedRun]:
     """Yield runs that together have all inputs of a study. A path may depend on the seed."""
     for method in plan.methods:
@@ -141,9 +150,10 @@ class RunCache:
         plan: the study's plan.
         folder: its folder.
         allow_changes: keep and use runs whose inputs have changed.
+        bases: the files of the study's bases.
     """
 
-    def __init__(self, plan: Plan, folder: Path, allow_changes: bool) -> None:
+    def __init__(self, plan: Plan, folder: Path, allow_changes: bool, bases: Sequence[Path] = ()) -> None:
         self.inputs = RunChecks()  # a dry run checks its runs with the same hashes of the data
         distinct = {id(self.inputs.of(run.config, run.choices)): run for run in _sample_of(plan)}
         self._planned = [self.inputs.planned(run.config, run.choices) for run in distinct.values()]
@@ -152,9 +162,14 @@ class RunCache:
         self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
         self._named_values: set[str] = set()
         self.has_returned = False
-        """Whether runs have come back from ``.outdated``."""
+        """Whether runs have come back from ``.outdated``, or come from a base."""
         self.kept: set[Path] = set()
         """The runs with changed inputs that ``allow_changes`` has let the study use."""
+        self._of_bases: dict[str, list[Run]] = {}
+        """The complete runs of the bases, by :func:`_settings_key`."""
+        if not plan.rerun:
+            for run in base_runs(bases):
+                self._of_bases.setdefault(_settings_key(run.config, run.manifest["choices"]), []).append(run)
 
     @cached_property  # on first use, because the study may have to wait for another job
     def _stored(self) -> dict[Path, Run]:
@@ -223,7 +238,8 @@ class RunCache:
     def _must_stay(self, path: Path) -> bool:
         return is_written(path)
 
-    def _is_taken(self, path: Path) -> bool:
+    def is_taken(self, path: Path) -> bool:
+        """Return whether a run's folder exists, or would in a dry run."""
         location = self.location(path)
         return location is not None and location.exists()
 
@@ -239,7 +255,7 @@ class RunCache:
         for run in filter(self._has_present_inputs, earlier):
             assert run.path is not None
             path = folder / run.path.name
-            if _stored_key(run) not in keys and not self._is_taken(path):
+            if _stored_key(run) not in keys and not self.is_taken(path):
                 keys.add(_stored_key(run))
                 self._move_back(run.path, path)
                 returned.append(path)
@@ -253,9 +269,10 @@ class RunCache:
         paths, outdated, values = [], dict[Path, list[str]](), dict[str, Change]()
         for run in runs:
             alike = by_settings.get((folder, _settings_key(run.config, run.choices)), [])
-            if (name := older.get(member_key(run.config, run.choices))) and self._is_taken(folder / name):
+            if (name := older.get(member_key(run.config, run.choices))) and self.is_taken(folder / name):
                 alike = [folder / name, *alike]
-            candidates = [path for path in dict.fromkeys(alike) if self._has_places_of(run, path)]
+            alike = self._without_waiting_copies(alike)
+            candidates = [path for path in dict.fromkeys(alike) if self.has_places_of(run, self._stored.get(path))]
             compared = {path: self.difference(run, self._stored[path]) for path in candidates if path in self._stored}
             changes = {path: each.inputs() for path, each in compared.items()}
             if same := [path for path in candidates if not changes.get(path)]:
@@ -277,6 +294,43 @@ class RunCache:
         warn_of_values(values, self._named_values, warn)
         return paths
 
+    def _without_waiting_copies(self, paths: Sequence[Path]) -> list[Path]:
+        # Such a copy still has the settings of its shorter original, but belongs to the longer run.
+        return [path for path in paths if not (path in self._stored and awaits_budget(self._stored[path]))]
+
+    def runs_of(self, stage: Path) -> list[Run]:
+        """Return the stored runs of a stage, and then those of the bases."""
+        own = [run for path, run in self._stored.items() if path.parent == stage]
+        return [*own, *(run for alike in self._of_bases.values() for run in alike)]
+
+    def take_from_base(self, runs: Mapping[Path, PlannedRun], stage: Path) -> None:
+        """Fill the free folders of some runs with copies from the bases, and say how many, or why not."""
+        obstacles = {}
+        for path, run in runs.items():
+            for stored in self._of_bases.get(_settings_key(run.config, run.choices), ()):
+                if self.is_taken(path) or not self.has_places_of(run, stored):
+                    continue
+                if run.config["checkpoint"].get("own_models") and not stored.setting("checkpoint.own_models"):
+                    obstacles[path] = "they were made without checkpoint.own_models=true"
+                else:
+                    obstacles[path] = why_not_copied(stored, run, self.inputs) or self._copy(stored, path)
+        self.inputs.forget_data()
+        self._announce_copies(obstacles, stage)
+
+    def _copy(self, stored: Run, path: Path) -> str:
+        obstacle = copy_run(stored, path)
+        self._stored |= readable_runs([path])
+        return obstacle
+
+    def _announce_copies(self, obstacles: Mapping[Path, str], stage: Path) -> None:
+        for obstacle, number in Counter(obstacles.values()).items():
+            if obstacle:
+                print_warning(f"{stage.name}: training {runs_text(number)} again: {not_copied(obstacle)}")
+            else:
+                self.has_returned = True
+                Index(stage, []).write()
+                print_warning(f"{stage.name}: {runs_text(number)} copied from the base")
+
     def _by_settings(self, stage: Path) -> dict[tuple[Path, str], list[Path]]:
         """Return the stored runs of a stage, by :meth:`_settings_in`."""
         found: dict[tuple[Path, str], list[Path]] = {}
@@ -285,9 +339,9 @@ class RunCache:
                 found.setdefault(self._settings_in(path), []).append(path)
         return found
 
-    def _has_places_of(self, run: PlannedRun, path: Path) -> bool:
+    def has_places_of(self, run: PlannedRun, stored: Run | None) -> bool:
         """Return whether a stored run has read each input of a planned one at the same place, or the same content."""
-        if (stored := self._stored.get(path)) is None:
+        if stored is None:
             return True
         identity = self.inputs.of(run.config, run.choices)
         known = known_content(stored.manifest, run.config, identity)
@@ -309,8 +363,10 @@ class RunCache:
 class DryCache(RunCache):
     """Makes the same decisions, but only notes its moves."""
 
-    def __init__(self, plan: Plan, folder: Path, allow_changes: bool) -> None:
-        super().__init__(plan, folder, allow_changes)
+    def __init__(self, plan: Plan, folder: Path, allow_changes: bool, bases: Sequence[Path] = ()) -> None:
+        super().__init__(plan, folder, allow_changes, bases)
+        self.of_base: dict[Path, str] = {}
+        """For each folder whose run a base has, why it would not be copied; empty if it would."""
         self.moved: dict[Path, Path | None] = {}
         """The :meth:`location` of each folder that would lose or get a run."""
         self.waits = False
@@ -324,6 +380,7 @@ class DryCache(RunCache):
     def spare_runs(self, planned: Collection[Path], seeds: Collection[int]) -> Counter[str]:
         """Count the final runs with these seeds that could be reused, but are not ``planned``, by :func:`trial_key`."""
         runs = [run for path, run in self._stored.items() if path.parent.name == FINAL and path not in planned]
+        runs += [alike[0] for alike in self._of_bases.values()]
         usable = [run for run in runs if run.seed in seeds and not self._rerun]
         return Counter(trial_key(run.config, run.manifest["choices"]) for run in usable)
 
@@ -343,6 +400,15 @@ class DryCache(RunCache):
     @override
     def _move_back(self, earlier: Path, path: Path) -> None:
         self.moved[path], self._stored[path] = earlier, load(earlier)
+
+    @override
+    def _copy(self, stored: Run, path: Path) -> str:
+        self.moved[path], self._stored[path] = stored.path, stored
+        return ""
+
+    @override
+    def _announce_copies(self, obstacles: Mapping[Path, str], stage: Path) -> None:
+        self.of_base |= obstacles
 
     @override
     def _announce(self, outdated: Mapping[Path, Sequence[str]], returned: Sequence[Path], repeated: int) -> None:

@@ -9,10 +9,13 @@ from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
 from fedsim.runs.grouping.corrections import release_number
 from fedsim.runs.grouping.study_plan import result_stamp
+from fedsim.runs.limits import awaits_budget
 from fedsim.runs.loading import Warn
 from fedsim.runs.pause_marks import PRUNED, mark_pause
 from fedsim.runs.storage.pause import Pause
+from fedsim.studies.kept_states import telling_space
 from fedsim.studies.launch import complete_runs
+from fedsim.studies.longer import continue_shorter
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.run_cache import RunCache
 from fedsim.sweeps.outdated import describe
@@ -84,6 +87,7 @@ class StageRuns:
                 self._placed[run.name] = run._replace(name=path.name, has_folder=True)
                 if run.config["overwrite"] and (stamp := result_stamp(path)):
                     self.replaced.setdefault(f"{self.folder.name}/{path.name}", stamp)
+            self._cache.take_from_base({self.path_of(each): each for each in new}, self.folder)
 
     def placed(self) -> dict[Path, PlannedRun]:
         """Return the runs that have a folder, by this folder."""
@@ -131,8 +135,10 @@ class StageRuns:
 
     def _make(self, runs: Sequence[PlannedRun], **options: Pause) -> None:
         """Launch runs. After a signal or a full disk the study ends, because it must not submit further jobs."""
+        continue_shorter({self.folder / each.name: each for each in runs}, self.folder, self._cache)
         try:
-            self._launch(runs, self.folder, self._columns, **options)
+            with telling_space(runs, self.folder):
+                self._launch(runs, self.folder, self._columns, **options)
         except StoppedError as error:
             self.left |= error.stops
             if not all(each.needs_processor for each in error.stops.values()):
@@ -152,7 +158,8 @@ class StageRuns:
         reached = {}
         for name, path in self._locations(runs).items():
             try:
-                if (run := pause.cut(load(path))) is not None:
+                stored = load(path)
+                if not awaits_budget(stored) and (run := pause.cut(stored)) is not None:
                     reached[name] = run
             except FedsimError:
                 if is_complete(path):  # otherwise there is no run yet, or the launcher reports its damage

@@ -55,8 +55,10 @@ class Stages:
     Runs are made again if the user's files have changed since. With ``allow_changes`` they are kept, with a warning.
     """
 
-    def __init__(self, plan: Plan, folder: Path, launch: Launcher, allow_changes: bool = False) -> None:
-        self.allow_changes = allow_changes
+    def __init__(
+        self, plan: Plan, folder: Path, launch: Launcher, allow_changes: bool = False, bases: Sequence[Path] = ()
+    ) -> None:
+        self.allow_changes, self._bases = allow_changes, bases
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
         self.warnings = [line for line in plan.printed if line not in plan.notes]
         self.failed: list[str] = []
@@ -69,7 +71,7 @@ class Stages:
     @cached_property
     def cache(self) -> RunCache:
         """The inputs of the study, and its stored runs."""
-        return RunCache(self.plan, self.folder, self.allow_changes)
+        return RunCache(self.plan, self.folder, self.allow_changes, self._bases)
 
     def _warn(self, line: str) -> None:
         line = with_python_forms(line, OF_COMPARE)
@@ -124,8 +126,8 @@ class Stages:
     def _run(self, given: GivenStudy | None) -> StudyResult:
         study, record, caveats, tuning_runs, final = self.begin()
         self.print_held()
-        foreseen = self.planner.foresee()
         record.write(self.folder)  # a study that is stopped may have results, too
+        foreseen = self.planner.foresee()
         self._store(foreseen)
         if given is not None:
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
@@ -138,6 +140,8 @@ class Stages:
         complete = self._final_runs(chosen, final, tuning_runs.left)
         if not complete:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
+        if study.claims:  # the final runs may have continued those of a base
+            study, decided = self.planner.marked(final_runs(self.plan, chosen)), self.planner.after(tuning, choices)
         groups = with_labels(complete, study, self._warn)
         cases = [
             replace(

@@ -16,6 +16,7 @@ from fedsim.runs import Run, load
 from fedsim.runs.grouping.study_plan import result_stamp
 from fedsim.runs.loading import IDENTITY_FILE, MARKER
 from fedsim.runs.provenance.ingredients import Difference
+from fedsim.runs.storage.final_states import has_room
 from fedsim.runs.storage.recompute import home
 from fedsim.sweeps.failures import Failure
 from fedsim.sweeps.inputs import Inputs
@@ -102,8 +103,19 @@ class ClusterRun:
                 set_aside([home(self.path)], self.path.parent)
             return Failure(rejection(edits))
         if ended.files:
-            _replace_folder(self.path.with_name(ended.name), ended.files)
+            self._store(self.path.with_name(ended.name), ended.files)
         return None
+
+    def _store(self, path: Path, files: Mapping[str, bytes]) -> None:
+        """Write the files from a node, which has seen neither this disk nor the states that other runs have kept."""
+        state = {name for name in files if name.startswith("checkpoint/")}
+        if state and "manifest.json" in files and not self.config["checkpoint"].get("keep_final"):
+            with contextlib.suppress(FedsimError, OSError):
+                if has_room(path.parent, sum(len(files[name]) for name in state)):
+                    _replace_folder(path, files)
+                    return
+            files = {name: each for name, each in files.items() if name not in state}
+        _replace_folder(path, files)
 
 
 def _replace_folder(path: Path, files: Mapping[str, bytes]) -> None:

@@ -31,7 +31,7 @@ from fedsim.core.snapshot import Snapshot, adopt_snapshot, current_snapshot
 from fedsim.legacy.old_runs.sweeps import Readings
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.runs import Run, check_format, is_complete, load, load_unfinished, print_warning
-from fedsim.runs.limits import has_final_state
+from fedsim.runs.limits import awaits_budget, has_final_state
 from fedsim.runs.loading import MARKER, Warn
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.provenance.code.given_code import GivenCode, given_code, receive
@@ -166,7 +166,7 @@ def _action_for_stored(
     assert path is not None
     difference = Difference(stored, Planned.of(assembly, data))
     settings = difference.settings.settings
-    can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final
+    can_go_on = has_final_state(stored) if complete else assembly.checkpoint.keep_final or awaits_budget(stored)
     if settings and not (can_go_on and only_limits(settings)):
         raise ConfigError(
             f"out={path}: has a run with other settings ({settings[0]}); give another directory or overwrite=true, or "
@@ -273,6 +273,7 @@ class MemberRunner:
         check_identity: may reject a prepared run before any file is written or deleted.
         lines: makes the line of ``verbose``.
         has_overwritten: whether an earlier attempt has applied ``overwrite``, so that this one continues its run.
+        keeping_states: the names of the runs that keep their last state if they were costly.
     """
 
     allow_changes: bool = False
@@ -296,6 +297,7 @@ class MemberRunner:
     check_identity: IdentityCheck | None = None
     lines: RunLines = field(default_factory=RunLines)
     has_overwritten: bool = False
+    keeping_states: Collection[str] = ()
 
     def __call__(self, config: DictConfig, observer: Observer | None = None) -> float | None:
         """Call :meth:`run` for the present job of Hydra.
@@ -352,6 +354,7 @@ class MemberRunner:
                 continue
             assembly.overwrite = action is Action.REPLACE
             assembly.checkpoint._fedsim_pause = self.pause
+            assembly.checkpoint._fedsim_keeps_costly = path.name in self.keeping_states
             assembly.checkpoint._fedsim_check = self.check_identity
             try:
                 with with_shared_data(assembly):

@@ -18,7 +18,6 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
 from fedsim.studies import StudyResult
 from fedsim.studies.launch import Launch
-from fedsim.studies.longer import continue_shorter
 from fedsim.sweeps.members import MemberRunner
 
 OUT = Path("out")
@@ -68,7 +67,7 @@ def made_by(study, *words, stop_at=None):
     made = {}
 
     def launch(_, runs, folder, columns, pause=None):
-        for each in continue_shorter(runs, {each.name: folder / each.name for each in runs}, folder):
+        for each in runs:
             path, overwrite = folder / each.name, each.config["overwrite"]
             if overwrite or not is_complete(path):
                 made.setdefault(f"{folder.name}/{each.name}", path.exists() and not overwrite)

@@ -15,10 +15,12 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import FedsimError
 from fedsim.runs.grouping.study_record import StudyRecord
+from fedsim.studies.file import read_study
 from fedsim.studies.launch import Launch
 from fedsim.studies.longer import continue_shorter
-from fedsim.studies.plan import PlannedRun
+from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.result import StudyResult
+from fedsim.studies.run_cache import RunCache
 from fedsim.sweeps.members import MemberRunner
 
 METHOD = '''
@@ -105,6 +107,11 @@ def planned(*words: str) -> PlannedRun:
     return PlannedRun("long", words, *compose_run(words, Path.cwd()))
 
 
+def continue_at(path: Path, run: PlannedRun) -> None:
+    study = read_study({"settings": SMALL, "budget": {"rounds": 1}, "methods": {"M": {}}}, {})
+    continue_shorter({path: run}, path.parent, RunCache(Plan(study, [], False, False), path.parents[1], False))
+
+
 @pytest.fixture(scope="module")
 def shorter(tmp_path_factory):
     """A folder with runs of two and three rounds that have kept their last checkpoint."""
@@ -132,32 +139,28 @@ def test_a_larger_budget_starts_from_the_longest_run_that_it_would_repeat(words,
     folder = Path(shutil.copytree(shorter, tmp_path / "final"))
     edited, path, run = folder / "3" / f"{file}.json", folder / "long", planned(*words.split())
     edited.write_text(json.dumps(json.loads(edited.read_text()) | edit))
-    (launched,) = continue_shorter([run], {"long": path}, folder)
+    continue_at(path, run)
     if start is None:
-        assert (launched, path.exists()) == (run, False)
+        assert not path.exists()
         return
     copy = fedsim.load(path)
     assert (copy.finished, copy.summary["round"], fedsim.load(folder / str(start)).finished) == (False, start, True)
-    assert launched.overrides == [*run.overrides, "checkpoint.keep_final=true"]
-    assert launched.config == planned(*launched.overrides).config
-    assert continue_shorter([run], {"long": path}, folder) == [launched]  # as after a stop
 
 
 @pytest.mark.parametrize(("further", "continues"), [(0, False), (1, True)])
 def test_a_run_that_has_overshot_to_the_larger_budget_is_not_continued(further, continues, tmp_path):
-    first = planned("rounds=null", "bytes=1", "checkpoint.keep_final=true", f"out={tmp_path / 'short'}")
+    first = planned("rounds=null", "bytes=1", "checkpoint.keep_final=true", f"out={tmp_path / 'final/short'}")
     used = int(Assembly(first.config, first.choices).run().column("bytes")[-1])
     assert used > 1
-    continue_shorter([planned("rounds=null", f"bytes={used + further}")], {"long": tmp_path / "long"}, tmp_path)
-    assert (tmp_path / "long").exists() == continues
+    continue_at(tmp_path / "final/long", planned("rounds=null", f"bytes={used + further}"))
+    assert (tmp_path / "final/long").exists() == continues
 
 
-def test_a_run_that_the_study_still_needs_and_a_folder_in_use_are_left_alone(shorter, tmp_path):
-    folder, run = Path(shutil.copytree(shorter, tmp_path / "final")), planned("rounds=4")
-    continue_shorter([run], {"long": folder / "long", "needed": folder / "3"}, folder)
-    assert fedsim.load(folder / "long").summary["round"] == 2
+def test_a_folder_in_use_is_left_alone(shorter, tmp_path):
+    folder = Path(shutil.copytree(shorter, tmp_path / "final"))
     (folder / "taken").mkdir()
-    assert continue_shorter([run], {"long": folder / "taken"}, folder) == [run]
+    continue_at(folder / "taken", planned("rounds=4"))
+    assert not any((folder / "taken").iterdir())
 
 
 @pytest.mark.usefixtures("picky")

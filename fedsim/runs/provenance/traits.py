@@ -49,7 +49,7 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
         with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
             traits[ATTRIBUTES] = _attributes(sim, config)
     traits |= as_identity(sim.channel.inherited)
-    return traits | _model_traits(sim.problem, config)
+    return traits | model_traits(sim.problem, config)
 
 
 def _unused(sim: Simulation, config: Mapping[str, Any]) -> list[str]:
@@ -79,7 +79,8 @@ def _data_traits(problem: LabelledProblem) -> dict[str, Any]:
     return traits
 
 
-def _model_traits(problem: Problem, config: Mapping[str, Any]) -> dict[str, Any]:
+def model_traits(problem: Problem, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of :func:`traits_of` that describe the model."""
     traits: dict[str, Any] = {}
     if commit := getattr(getattr(problem, "interface", None), "hub_commit", ""):
         traits["hub_commit"] = commit

@@ -81,6 +81,7 @@ class CheckpointSchedule:
         client_gigabytes: memory for the state of all clients, in GB; the rest is kept on the disk, with the same
             results. None for no limit.
         keep_final: whether to keep the state at the end, so that the run can be continued with a larger budget.
+            Unless it is given, the long final runs of a study keep theirs, within limits of space.
     """
 
     keep_final = False  # for subclasses with a constructor of their own
@@ -90,6 +91,9 @@ class CheckpointSchedule:
 
     _fedsim_pause: Pause | None = None
     """Where a study halts the run. It is no setting, so that ``fedsim resume`` runs to the end."""
+
+    _fedsim_keeps_costly = False
+    """Set by a study: keep the last state of a long run, within :mod:`~fedsim.runs.storage.final_states`."""
 
     def __init__(
         self,
@@ -180,6 +184,11 @@ class CheckpointFolder:
     def size_of(self, state: Any) -> int:
         """Return the length of :meth:`serialize` without copying the tensors; the errors are the same."""
         return sum(map(len, self._serialize(state)[0]))
+
+    def size_on_disk(self, state: Any) -> int:
+        """Return :meth:`size_of` together with the tensors that are in files of their own."""
+        content, kept = self._serialize(state)
+        return sum(map(len, content)) + sum(math.prod(each.shape) * each.dtype.itemsize for each in set(kept))
 
     def _serialize(self, state: Any) -> tuple[list[Any], list[KeptTensor]]:
         """Return the result of :meth:`serialize` in pieces, and the tensors whose files it names."""
@@ -366,6 +375,13 @@ class _Pieces:
 
     def flush(self) -> None:
         pass
+
+
+def is_intact(path: Path) -> bool:
+    """Return whether a checkpoint file can be read, and has the SHA-256 that it states."""
+    with contextlib.suppress(OSError), open_plain(path) as file:
+        return file.read(32) == hashlib.file_digest(file, "sha256").digest()
+    return False
 
 
 @contextlib.contextmanager

@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 
 MARKER_TEXT = b"A run of fedsim; overwrite=true may replace this directory.\n"
 
+FROM_BASE = ".fedsim-from-base"
+"""An empty file in a run that a study has copied from its base."""
+
 APPENDED_TABLES = {"events": EVENT_COLUMNS, "links": LINK_COLUMNS}
 """The tables to which parts are added during the run, with their columns. Checkpoints lack their rows."""
 
@@ -59,7 +62,7 @@ RUN_FILES = re.compile(
     r"|checkpoint/(identity\.json|signature|reserve|tracked|paused|pruned|failed|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?(own_models|architectures)/\d+\.safetensors"
     r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
-    r"|best_model\.safetensors"
+    rf"|best_model\.safetensors|{re.escape(FROM_BASE)}"
     # The files that transformers and peft write for a model and its tokenizer.
     r"|(best_)?pretrained/(README\.md|(\w+_)?config\.json|(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?"
     r"|(tokenizer|vocab|merges|added_tokens|special_tokens_map|spiece|sentencepiece\.bpe)\.(json|txt|model)"
@@ -130,8 +133,7 @@ class RunDirectory:
         """
         path = Path(os.path.normpath(path))
         # A link, pipe or device may have the name of a run's file, and writing to it would change something else.
-        not_plain = next((name for name in _list_content(path).others if _is_run_name(name)), None)
-        if not_plain:
+        if not_plain := linked_file(path):
             raise ConfigError(f"{path}: {not_plain} is no plain file or folder; a run is not written through links")
         try:
             return cls(Path(os.path.abspath(path)), _lock_marker(path))
@@ -301,6 +303,11 @@ def _reason_to_keep(path: Path) -> str:
     if other_files:
         return f"is not only a run directory (it contains {other_files[0]})"
     return "is being written by another run" if in_use(path) else ""
+
+
+def linked_file(path: Path) -> str | None:
+    """Return the name of a run's file or folder that is a link, a pipe or a device; None if there is none."""
+    return next(filter(_is_run_name, _list_content(path).others), None)
 
 
 def _is_run_name(name: str) -> bool:

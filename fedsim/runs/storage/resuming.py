@@ -10,7 +10,7 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.pool import Pool
-from fedsim.runs.limits import check_new_limits, is_limit, is_privacy_budget, load_continuable
+from fedsim.runs.limits import awaits_budget, check_new_limits, is_limit, is_privacy_budget, load_continuable
 from fedsim.runs.parts import sections
 from fedsim.runs.provenance.added_settings import INSTEAD
 from fedsim.runs.provenance.changes import continued_identity
@@ -61,7 +61,7 @@ def check_resumable(
     difference = Difference(stopped, Ingredients(config, identity))
     settings, arguments, evidence = difference.settings
     only_privacy = all(is_privacy_budget(each.partition("=")[0]) for each in settings)
-    if not only_privacy and not (only_limits(settings) and (stopped.finished or keep_final)):
+    if not only_privacy and not (only_limits(settings) and (stopped.finished or keep_final or awaits_budget(stopped))):
         setting = next((each for each in settings if not only_limits([each])), settings[0])
         raise ConfigError(f"out={out}: contains a run with another configuration, see its config.yaml ({setting})")
     if arguments and not allow_changes:
