@@ -128,6 +128,14 @@ def test_ties_and_times_follow_renames(clone: Path) -> None:
     assert History(clone).times == {Case.of("tests/test_c.py::test_it"): 5}
 
 
+def test_a_file_without_ties_takes_those_of_its_folder(clone: Path) -> None:
+    commit("a/old.py", "tests/test_a.py", "tests/test_deleted.py")
+    Path("tests/test_deleted.py").unlink()
+    commit("b/old.py", "tests/test_b.py")
+    commit("a/new.py")
+    assert History(clone).latest_change().closeness == {"tests/test_a.py": 1}
+
+
 def test_a_recorded_case_is_new_until_the_next_release(clone: Path) -> None:
     commit("tests/releases/0.1.0/a")
     for lines in ("f\n\told\t1s\n", "\tnew\t1s\n"):
@@ -179,6 +187,18 @@ def test_the_stages_of_ci_have_each_case_of_check_once() -> None:
     assert passed("test", processes=2) == "first oracle"
     assert passed("check-rest") == "always external second"
     assert passed("check") == "always external first oracle second"
+
+
+@pytest.mark.usefixtures("project")
+def test_an_edited_page_comes_before_cheaper_cases() -> None:
+    append("tests/b/test_b.py", "@pytest.mark.parametrize('page', ['a.md'])\ndef test_second(page): ...\n")
+    fills_the_rest = Case.of("tests/a/test_a.py::test_oracle")
+    seconds = dict.fromkeys(times.parse(Path(times.PATH).read_text()), 2) | {fills_the_rest: TEST.total - 3}
+    Path(times.PATH).write_text(times.as_text(seconds | {Case.of("tests/b/test_b.py::test_second[a.md]"): 3}))
+    commit("a.md")
+    assert "a.md" not in passed("test")
+    commit("a.md")
+    assert passed("test") == "oracle second[a.md]"
 
 
 @pytest.mark.usefixtures("project")

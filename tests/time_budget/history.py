@@ -7,6 +7,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Collection, Iterable
 from pathlib import Path
+from posixpath import dirname
 from typing import NamedTuple
 
 from time_budget import times
@@ -31,6 +32,7 @@ class History:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self._tests = {path.relative_to(root).as_posix() for path in root.glob("tests/**/test_*.py")}
         self.commits: dict[str, set[str]] = {}  # the newest first
         self.renamed: dict[str, str] = {}
         self._add(UNCOMMITTED, self._git("diff", "-M", "-l0", "--name-status", "HEAD", "--").splitlines())
@@ -59,7 +61,10 @@ class History:
         """Return points by test file. Each file shares one point among the test files of its commits."""
         points = Counter[str]()
         for file in sorted(files):
-            shares = _shares(commit for commit in self.commits.values() if file in commit)
+            shares = self._shares(commit for commit in self.commits.values() if file in commit)
+            if not shares:  # a file that was never committed with a test takes the commits of its folder
+                beside = {each for each in self.renamed.values() if dirname(each) == dirname(file)}
+                shares = self._shares(commit for commit in self.commits.values() if commit & beside)
             total = shares.total()
             points.update({test: share / total for test, share in shares.items()})
         return points
@@ -70,8 +75,16 @@ class History:
             return NO_CHANGE
         # Edited test files share a point per commit, or one edit of all of them would outweigh the source.
         commits = [UNCOMMITTED, *self._git("rev-list", f"{base}..HEAD").split()]
-        points = _shares(self.commits[each] for each in commits) + self.closeness(files - _test_files(files))
+        points = self._shares(self.commits[each] for each in commits) + self.closeness(files - self._tests)
         return Change(files, points, self.times.keys() - self._cases_at(base))
+
+    def _shares(self, commits: Iterable[set[str]]) -> Counter[str]:
+        """Return points by test file. Each commit shares one point among those of its test files that still exist."""
+        points = Counter[str]()
+        for commit in commits:
+            tests = sorted(commit & self._tests)  # all processes need the same sums
+            points.update({test: 1 / len(tests) for test in tests})
+        return points
 
     def _cases_at(self, base: str) -> Collection[Case]:
         """Return the recorded cases of a commit, or the first that were recorded after it."""
@@ -97,15 +110,3 @@ class History:
             return subprocess.check_output(command, cwd=self.root, text=True, stderr=subprocess.DEVNULL)
         except (OSError, subprocess.CalledProcessError):
             return ""
-
-
-def _test_files(files: Iterable[str]) -> set[str]:
-    return {file for file in files if re.fullmatch(r"tests/(.*/)?test_\w+\.py", file)}
-
-
-def _shares(commits: Iterable[set[str]]) -> Counter[str]:
-    """Return points by test file. Each commit shares one point among its test files."""
-    points = Counter[str]()
-    for tests in map(_test_files, commits):
-        points.update({test: 1 / len(tests) for test in sorted(tests)})  # sorted: all processes need the same sums
-    return points
