@@ -51,13 +51,14 @@ def choice_names(hydra: Any) -> dict[str, str]:
     changes = path and preset(path)
     if not path or not changes:
         return names
+    values = {**changes.choices, **{each.key: each.default for each in settings("strategy", path)}}
     for group, name in changes.choices.items():
         if names.get(group, name) != name:
             given = f"{group}={names[group]}"
-            hint = f"take strategy={changes.strategy} {given}"
-            raise ConfigError(f"{given}: strategy={path.stem} means {group}={name}; {hint}")
-    values = {each.key: each.default for each in settings("strategy", path)}
-    names["preset"] = shlex.join(f"{key}={value}" for key, value in {**changes.choices, **values}.items())
+            kept = [f"{key}={value}" for key, value in values.items() if key.partition(".")[0] != group]
+            hint = shlex.join([f"strategy={changes.strategy}", given, *kept])
+            raise ConfigError(f"{given}: strategy={path.stem} means {group}={name}; take {hint}")
+    names["preset"] = shlex.join(f"{key}={value}" for key, value in values.items())
     return names
 
 

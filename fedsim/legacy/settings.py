@@ -54,7 +54,8 @@ def todays_overrides(overrides: Sequence[str]) -> list[str]:
     for each in overrides:
         if each in ("server=plain", "local=sgd", "local=prox") and each.partition("=")[0] in groups:
             penalty = ["local.prox=0.01"] if each == "local=prox" else []
-            warn(f"strategy={strategy} {each}", " ".join([f"strategy={strategy}", *(penalty or ["alone"])]))
+            today = " ".join([f"strategy={strategy}", *(penalty or ["alone for the same run"])])
+            warn(f"strategy={strategy} {each}", today)
             found = [*penalty, *found]  # first, so that a local.prox of the user takes precedence
         else:
             found.append(each)

@@ -1,9 +1,11 @@
 """Choices that a preset ignores, and rows of a study that have the same settings."""
 
+from pathlib import Path
+
 import pytest
 
 import fedsim
-from fedsim.configuration.compose import Composer
+from fedsim.configuration.compose import Composer, compose_run
 from fedsim.core.repeats import run_warnings
 from fedsim.studies.base_files import with_bases
 from fedsim.studies.file import read_study
@@ -85,3 +87,12 @@ def test_the_terminal_and_the_report_have_both_warnings(tmp_path, capsys, caplog
     fedsim.compare(SMALL | {"methods": methods}, out=tmp_path, jobs=1)
     for text in (capsys.readouterr().err + caplog.text, (tmp_path / "report.md").read_text()):
         assert text.count("server=plain: has no effect") == text.count("A and B have the same settings") == 1
+
+
+@pytest.mark.parametrize("choice", ["server=plain", "schedule=constant"])
+def test_the_remedy_for_a_rejected_choice_keeps_the_rest_of_the_preset(choice):
+    with pytest.raises(fedsim.ConfigError, match="; take ") as error:
+        compose_run(["strategy=diloco", choice], Path.cwd())
+    original, _ = compose_run(["strategy=diloco"], Path.cwd())
+    meant, _ = compose_run(str(error.value).partition("; take ")[2].split(), Path.cwd())
+    assert [key for key in original if original[key] != meant[key]] == [choice.partition("=")[0]]
