@@ -17,7 +17,7 @@ from fedsim.report.measures import OWN, WORDS
 from fedsim.report.overview import SIMULATED_FIFTH, goal_text, number_text
 from fedsim.report.tables import NONE
 from fedsim.report.verdict import _QUALIFIERS, _count, _name
-from fedsim.runs.grouping.cases import CLAIM_COSTS
+from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS
 from fedsim.runs.grouping.paired import ALPHA, Estimate
 from fedsim.runs.meanings import readable_name
 from fedsim.runs.own_rows import OWN_ROWS
@@ -39,7 +39,10 @@ def brief_claims(results: Sequence[ClaimResult]) -> list[Wordings]:
     """Return the outcomes of claims for a terminal; for a single claim also its comparisons."""
     counts = ", ".join(f"{count} {outcome}" for outcome, count in Counter(each.outcome for each in results).items())
     summary = f"Claims: {counts}."
-    if any(each.claim.changed for each in results):
+    changed = {name for each in results for name in each.claim.changed}
+    if changed == {AFTER_BASE}:
+        summary = f"Claims, not all stated in advance: {counts}."
+    elif changed:
         summary = f"Claims in a changed setting: {counts}."
     first, *others = headlines = list(map(_headline, results))
     if others:
@@ -109,8 +112,10 @@ def claims_csv(results: Sequence[ClaimResult]) -> str:
 def _headline(result: ClaimResult) -> str:
     claim = result.claim
     text = f"Claim {result.outcome}"
-    if claim.changed:
-        text += f" in a changed setting ({', '.join(claim.changed)})"
+    if settings := [each for each in claim.changed if each != AFTER_BASE]:
+        text += f" in a changed setting ({', '.join(settings)})"
+    if AFTER_BASE in claim.changed:
+        text += f", but {AFTER_BASE}"
     text += f": {claim.text}"
     if not text.endswith((".", "?", "!")):
         text += "."

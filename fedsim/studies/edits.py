@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs import load_all
-from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim
+from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS, Case, Claim
 from fedsim.runs.grouping.listed_cases import listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.cases import cases_of
@@ -19,7 +19,6 @@ from fedsim.studies.result import FINAL, TUNING, TUNING_FILE
 from fedsim.studies.study import Study
 
 EDITED = "claims edited after the results"
-AFTER_BASE = "stated after the results of the base"
 
 
 def default_criterion(study: Study, folder: Path, rerun: bool) -> str:

@@ -10,11 +10,13 @@ from typing import Any, NamedTuple
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, print_warning
-from fedsim.runs.limits import has_final_state
+from fedsim.runs.limits import FINAL_STATE, has_final_state
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.provenance.identity import config_sha256, hashed_settings
 from fedsim.runs.provenance.places import without_places
+from fedsim.runs.settings import flat_settings
 from fedsim.runs.storage.checkpoint import is_intact
+from fedsim.runs.storage.directory import FROM_BASE
 from fedsim.studies.copies import copy_run, why_not_copied
 from fedsim.studies.kept_states import release_states
 from fedsim.studies.plan import PlannedRun
@@ -57,7 +59,7 @@ def shorter_runs(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache)
             continue
         budget = next(key for key in limited_costs() if run.config[key] is not None)
         shorter = [each for each in stored if _is_shorter(each, run, budget) and cache.has_places_of(run, each)]
-        for source in sorted(shorter, key=lambda each: -each.config[budget]):
+        for source in sorted(shorter, key=lambda each: (-each.config[budget], _is_copy(each))):
             obstacle = _obstacle(source, run, budget) or why_not_copied(source, run, cache.inputs) or _lack(source)
             if not obstacle:
                 found[path] = Shorter(source, "")
@@ -88,8 +90,10 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
     manifest = stored.manifest
     if status := pause_status(stored.path):
         return f"they were {status}"
-    if config_sha256({**run.config, budget: stored.config[budget]}) != config_sha256(stored.config):
-        return "another setting differs, too, such as the length of a schedule"
+    shortened = {**run.config, budget: stored.config[budget]}
+    if config_sha256(shortened) != config_sha256(stored.config):
+        old, new = (flat_settings(hashed_settings(each)) for each in (stored.config, shortened))
+        return f"other settings differ, too ({', '.join(key for key in old | new if old.get(key) != new.get(key))})"
     if stored.setting("privacy.epsilon"):
         return "privacy.epsilon has chosen their noise for the old budget"
     if budget == "rounds" and manifest.get("own_code") and manifest.get("read_round_limit", True):
@@ -105,6 +109,10 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
     return ""
 
 
+def _is_copy(stored: Run) -> bool:
+    return stored.path is not None and (stored.path / FROM_BASE).exists()
+
+
 def _lack(stored: Run) -> str:
     """Return why a run has no state from which a copy can go on; empty if it has one."""
     path = stored.path
@@ -112,6 +120,8 @@ def _lack(stored: Run) -> str:
     if is_written(path):
         return "another job is making them"
     checkpoints = list(path.glob("checkpoint/checkpoint-*"))
+    if _is_copy(stored) and not checkpoints and stored.manifest.get(FINAL_STATE):
+        return "they are copies without checkpoints; take the chosen.yaml of the study that trained them as the base"
     if not checkpoints or (stored.finished and not has_final_state(stored)):
         return (
             "they have not kept their last state; by default only long final runs do, within limits of space, and "

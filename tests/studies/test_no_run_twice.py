@@ -15,10 +15,11 @@ from support import hashes
 
 import fedsim
 from fedsim.report import make_report
+from fedsim.report.claim_texts import brief_claims
+from fedsim.runs.grouping.cases import AFTER_BASE
 from fedsim.runs.storage import final_states
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.recorder import Recorder
-from fedsim.studies.edits import AFTER_BASE
 from fedsim.studies.kept_states import keeping_states
 from fedsim.studies.launch import Launch
 from fedsim.sweeps.cluster_run import ClusterRun
@@ -204,6 +205,7 @@ def test_a_new_claim_about_runs_of_the_base_stays_marked_until_they_are_trained(
     assert marks(compare(study | {"budget": {"rounds": 5}}, out="longer").report) == [[AFTER_BASE], []]
     for _ in range(2):
         assert marks(compare(study, out="new").report) == marks(make_report("new")) == [[AFTER_BASE], []]
+    assert "Claim undecided, but stated after the results" in brief_claims(make_report("new").claims)[0][0]
     assert marks(compare(study, "overwrite=true", out="new").report) == [[], []]
 
 
@@ -280,13 +282,21 @@ def test_a_copy_waits_for_its_budget_beside_its_original():
 
 @pytest.mark.parametrize(
     ("words", "reason"),
-    [([], "checkpoint.keep_final=true"), ([COSTLY, "schedule=cosine"], "schedule"), ([COSTLY], "damaged")],
+    [([], "checkpoint.keep_final=true"), ([COSTLY, "schedule=cosine"], "(schedule.rounds)"), ([COSTLY], "damaged")],
 )
 def test_a_study_and_its_dry_run_say_why_shorter_runs_start_again(words, reason, capsys):
     compare(STUDY, *words)
     if reason == "damaged":
         states()[0].write_bytes(b"0" * 100)
     assert_starts_again(STUDY, [*words, "rounds=6"], "main", reason, capsys)
+
+
+def test_a_larger_budget_on_copies_points_to_the_study_that_has_their_states(capsys):
+    compare(STUDY, COSTLY)
+    compare(ON_BASE, out="copy")
+    assert_starts_again({"base": "copy/chosen.yaml"}, ["rounds=6"], "longer", "the study that trained them", capsys)
+    compare(ON_BASE, "rounds=6", out="copy")
+    assert trained() == ["ours 0 5", "ours 0 6"]
 
 
 @pytest.mark.parametrize("fits", [True, False])

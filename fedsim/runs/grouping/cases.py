@@ -19,6 +19,9 @@ from fedsim.runs.grouping.group_list import Groups
 _LATER_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
 """Keys of a case that the lists of earlier releases lack."""
 
+AFTER_BASE = "stated after the results of the base"
+"""An entry of ``Claim.changed`` that is no setting."""
+
 CLAIM_COSTS = {cost.ranked.key if cost.ranked else name: cost.column for name, cost in limited_costs().items()}
 """The column of each cost by which a claim can compare."""
 
