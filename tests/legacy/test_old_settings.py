@@ -10,13 +10,14 @@ import yaml
 from support.first_release import COMMANDS, RELEASE, ROUNDS, last_numbers
 
 import fedsim
-from fedsim.cli.main import main
+from fedsim.cli.main import _old_names_as_lines, main
 from fedsim.configuration.choices import CONFIG_FOLDER
 from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.constructors import check_settings, locate
 from fedsim.legacy.choices import CHOICES
 from fedsim.legacy.settings import translate
 from fedsim.legacy.stored import ADDED_GROUPS
+from fedsim.legacy.table import warn
 
 pytestmark = pytest.mark.filterwarnings("ignore::fedsim.legacy.table.FedsimDeprecationWarning")
 
@@ -102,3 +103,10 @@ def test_a_key_that_is_given_twice_gets_a_warning(capsys: pytest.CaptureFixture)
         capsys.readouterr().err
         == "fedsim: rounds=3 ++rounds=4: rounds is given twice, and only the last counts; give it once\n"
     )
+
+
+def test_a_command_prints_the_same_deprecation_once(capsys: pytest.CaptureFixture) -> None:
+    with _old_names_as_lines():
+        for name in "aab":
+            warn(name, "c")
+    assert [line.split()[2] for line in capsys.readouterr().err.splitlines()] == ["a", "b"]
