@@ -376,6 +376,9 @@ def test_an_app_that_waits_in_another_thread_ends_the_run_with_a_line(where, els
 
     with pytest.raises(fedsim.SimulationError, match=r"^the app sleeps or uses the Grid in another thread \(helper"):
         flower(main, answering(work=work))
+    for thread in threading.enumerate():
+        if thread.name == "helper":  # or its exit would be reported as a warning of the next test
+            thread.join(5)
 
 
 def test_threads_that_compute_and_read_the_clock_work():
