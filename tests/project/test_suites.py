@@ -43,14 +43,14 @@ def cases(names: str) -> set[Case]:
     ],
 )
 def test_the_steps_fill_the_budget_in_their_order(total, change, required, pages, expected) -> None:
-    budget, unknown = Budget(total, new=5, cheapest=3), cases("d::unknown")
+    budget, unknown = Budget(total, new=5, pages=4, cheapest=3), cases("d::unknown")
     chosen = select({*TIMES, *unknown}, TIMES, budget, change, cases(required), cases(pages))
     assert chosen == cases(expected) | unknown
 
 
 def test_the_selection_does_not_depend_on_the_order_of_the_cases() -> None:
     equal = {Case("a", f"test_{number % 5}", str(number)): 1.0 for number in range(40)}
-    forward, backward = (select([*equal][::step], equal, Budget(7, 0, 7), NO_CHANGE) for step in (1, -1))
+    forward, backward = (select([*equal][::step], equal, Budget(7, 0, 0, 7), NO_CHANGE) for step in (1, -1))
     assert forward == backward
     assert sorted(Counter(case.test for case in forward).values()) == [1, 1, 1, 2, 2]
 
@@ -66,10 +66,15 @@ def test_any_id_keeps_its_own_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "measured", "new"), [(1, 1.9, 1), (1, 0.6, 1), (1, 2.2, 2), (1, 0, 0.01), (0.01, 0.03, 0.01)]
+    ("old", "measured", "new"), [(10, 19, 10), (1, 0.6, 1), (10, 22, 20), (1, 0, 0.01), (0.05, 1, 0.05)]
 )
 def test_only_a_large_difference_changes_a_time(old, measured, new) -> None:
     assert times.updated({"case": old}, {"case": measured}) == {"case": new}
+
+
+def test_a_merge_conflict_loses_no_time() -> None:
+    text = "f\n<<<<<<< HEAD\n\tours\t1s\n=======\n\ttheirs\t2s\n>>>>>>> other\n\tlater\t3s\n"
+    assert times.parse(text).keys() == cases("f::ours f::theirs f::later")
 
 
 # ---- in a small repository -----------------------------------------------------------------------------

@@ -40,6 +40,8 @@ class TimedSession:
             location = config.invocation_params.dir / path
             if not location.exists():
                 raise pytest.UsageError(f"{path}: no such file or folder")
+            if location.is_file() and not location.match("test_*.py"):
+                raise pytest.UsageError(f"{path}: is no test file; name files or folders of tests/")
             if location.is_dir():
                 self.folders.append(os.path.join(os.path.abspath(location), ""))
             else:

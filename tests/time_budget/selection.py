@@ -16,16 +16,17 @@ from time_budget.times import Case
 
 
 class Budget(NamedTuple):
-    """Recorded seconds of all processes together. What the two named steps leave goes to the cases near the change."""
+    """Recorded seconds of all processes together. What the named steps leave goes to the cases near the change."""
 
     total: float
     new: float
+    pages: float
     cheapest: float
 
 
 # These leave room for a machine with half the speed of the recorded times, such as a Xeon at 2 GHz.
-TEST = Budget(total=200, new=30, cheapest=125)
-CHECK = Budget(total=1050, new=200, cheapest=150)
+TEST = Budget(total=200, new=20, pages=20, cheapest=125)
+CHECK = Budget(total=1200, new=200, pages=150, cheapest=130)
 
 
 def select(
@@ -46,7 +47,7 @@ def select(
     near.sort(key=lambda case: price[case] / change.closeness[case.file])
 
     spent = sum(times[case] for case in by_price if case in chosen)
-    steps = [(new + pages, budget.new), (by_price, budget.cheapest), (near + by_price, budget.total)]
+    steps = [(new, budget.new), (pages, budget.pages), (by_price, budget.cheapest), (near + by_price, budget.total)]
     for candidates, allowed in steps:
         limit = min(spent + allowed, budget.total)
         for case in candidates:

@@ -18,6 +18,9 @@ PATH = "tests/seconds.txt"
 STEPS = [digit * 10**power / 100 for power in range(6) for digit in (1, 2, 3, 5)]
 """The times that are stored, from 0.01 s."""
 
+WARM_UP = 5
+"""The seconds that the first cases of a call may lose to imports and empty caches."""
+
 
 class Case(NamedTuple):
     file: str
@@ -38,6 +41,8 @@ class Case(NamedTuple):
 def parse(text: str) -> dict[Case, float]:
     times, file = {}, ""
     for line in text.splitlines():
+        if not line or line.startswith(("<<<", "|||", "===", ">>>")):  # either side of a merge conflict will do
+            continue
         if not line.startswith("\t"):
             file = line
             continue
@@ -70,8 +75,14 @@ def speed_of_machine() -> float:
 
 def updated(times: Mapping[Case, float], measured: Mapping[Case, float]) -> dict[Case, float]:
     """Return the times with new measurements. A time stays if it is about right, so that noise makes no diff."""
-    result = dict(times)
-    for case, seconds in measured.items():
-        if case not in times or not math.isclose(seconds, times[case], rel_tol=0.5, abs_tol=0.03):
-            result[case] = min(STEPS, key=lambda step: abs(step - seconds))
-    return result
+    new = measured.keys() - times.keys()
+    known = measured.keys() - new
+    changed = {case for case in known if not math.isclose(measured[case], times[case], rel_tol=0.5, abs_tol=0.03)}
+    slower = {case for case in changed if measured[case] > times[case]}
+    if sum(measured[case] - times[case] for case in slower) < WARM_UP:
+        changed -= slower
+    return {**times, **{case: _rounded(measured[case]) for case in new | changed}}
+
+
+def _rounded(seconds: float) -> float:
+    return min(STEPS, key=lambda step: abs(step - seconds))
