@@ -62,7 +62,7 @@ def test_any_id_keeps_its_own_time() -> None:
         *(f"f::t[{each}]" for each in ("", "a b", "a]@b", "a::b[0]", "1s", "x" * 99)),
     ]
     read = times.parse(times.as_text({Case.of(name): number / 2 for number, name in enumerate(names)}))
-    assert [2 * read[Case.of(f"{name}@older nodes")] for name in names] == [*range(len(names))]
+    assert [2 * read[Case.of(name)] for name in names] == [*range(len(names))]
 
 
 @pytest.mark.parametrize(

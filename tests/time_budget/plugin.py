@@ -60,7 +60,7 @@ class TimedSession:
         if self.config.option.budget and self.folders:
             self.config.args = [str(self.config.rootpath / "tests")]
 
-    @pytest.hookimpl(tryfirst=True)  # before `-k` deselects, and before xdist changes the ids
+    @pytest.hookimpl(tryfirst=True)  # before `-k` deselects
     def pytest_collection_modifyitems(self, session: pytest.Session, items: list[pytest.Item]) -> None:
         self.collected = [item.nodeid for item in items]
         if hasattr(self.config, "workeroutput"):

@@ -25,8 +25,8 @@ class Budget(NamedTuple):
 
 
 # These leave room for a machine with half the speed of the recorded times, such as a Xeon at 2 GHz.
-TEST = Budget(total=200, new=20, pages=20, cheapest=125)
-CHECK = Budget(total=1200, new=200, pages=150, cheapest=130)
+TEST = Budget(total=165, new=15, pages=20, cheapest=100)
+CHECK = Budget(total=1060, new=200, pages=150, cheapest=150)
 
 
 def select(

@@ -32,10 +32,10 @@ class Case(NamedTuple):
         """Return the case with this id of pytest. Parameters that are more than a short word become a checksum."""
         file, _, name = node_id.partition("::")
         test, _, rest = name.partition("[")
-        parameters = rest.rpartition("]")[0]
+        parameters = rest.removesuffix("]")
         if rest and not re.fullmatch(r"[\w./=-]{1,24}", parameters):
             parameters = f"#{zlib.crc32(parameters.encode()):08x}"[:7]
-        return cls(file, test.partition("@")[0], parameters)  # xdist appends @GROUP
+        return cls(file, test, parameters)
 
 
 def parse(text: str) -> dict[Case, float]:
