@@ -54,7 +54,8 @@ def test_no_other_function_of_pandas_is_called() -> None:
 
 
 @needs_rdatasets
-def test_schools_lie_in_authorities() -> None:
+def test_schools_lie_in_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "rdatasets", raising=False)  # other tests and the manual import it
     schools, authorities = Schools().load(), Schools("authority").load()
     assert len(schools.train_y) + len(schools.test_y) == 31_022
     assert clients_of(authorities) == 131
