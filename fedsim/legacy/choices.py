@@ -146,5 +146,5 @@ LAST_WITHOUT = {
 LATER_CHOICES = set(LAST_WITHOUT)
 """Group and name of each choice whose place a user's file may take."""
 
-LATER_STUDIES = {"anarchic", "cifar10_lenet", "fedadmm"}
+LATER_STUDIES = {"anarchic", "cifar10_lenet", "cifar10_tuned", "fedadmm"}
 """The included studies whose name, as a ``base``, meant a user's file in an earlier release."""

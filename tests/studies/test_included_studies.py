@@ -39,7 +39,8 @@ def test_a_file_of_the_user_takes_precedence_but_a_folder_does_not() -> None:
 def test_a_missing_study_names_the_included_one(given: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", given]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    names = "anarchic, cifar10, cifar10_lenet, dfedsam_mgs, fedadmm, fedau, fedcompass, methods, scaffold_m, sites"
+    names = "anarchic, cifar10, cifar10_lenet, cifar10_tuned, dfedsam_mgs, fedadmm, fedau, fedcompass, methods, "
+    names += "scaffold_m, sites"
     assert line.endswith(f"an included study: {names}")
     assert not any(Path().iterdir())
 
