@@ -9,8 +9,6 @@ COLUMNS = 88
 
 LINES, WORDS = 320, 2200
 
-MAY_BE_LONGER = {"upgrade.md": "has a section for each release, of which a reader needs only the newer ones"}
-
 
 def test_code_blocks_fit_the_page() -> None:
     widths = {f"{each.page}:{each.line}": max(map(len, each.text.split("\n"))) for each in manual.blocks()}
@@ -18,7 +16,7 @@ def test_code_blocks_fit_the_page() -> None:
 
 
 def test_recipes_are_short() -> None:
-    texts = {path.name: path.read_text() for path in ROOT.glob("docs/how-to/*.md") if path.name not in MAY_BE_LONGER}
+    texts = {path.name: path.read_text() for path in ROOT.glob("docs/how-to/*.md")}
     sizes = {name: (len(text.splitlines()), len(text.split())) for name, text in texts.items()}
     assert sizes
     long = {name: (lines, words) for name, (lines, words) in sizes.items() if lines > LINES or words > WORDS}
