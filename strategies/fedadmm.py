@@ -29,6 +29,9 @@ Released    The authors' code (github.com/YonghaiGong/FedADMM) has theta in plac
             then 2 (w_i^+ - theta). With sampled clients it does not converge to the optimum.
             ``strategy=fedadmm_released`` is here for comparison, with the code's eta = 1, and 0.5 after round 60. Add
             ``random_epochs=10`` and ``local.momentum=0.5`` for the code's local steps.
+
+To change rho during a run, change ``penalty`` and ``prox`` by the same amount. With sampled clients, each change moves
+theta until all clients have trained again, so let rho settle before the end of the run.
 """
 
 from __future__ import annotations

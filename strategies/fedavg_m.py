@@ -18,6 +18,8 @@ Departures  This is the paper's Algorithm 1, except that clients may make differ
             Private parameters (``problem.private``) have no g, and follow g_i alone.
 
 With beta = 1 this is FedAvg. FedAvgM (arXiv 1909.06335) is another method, whose momentum is on the server.
+
+If ``lr`` changes during a run, g uses the rate with which the round's tasks have started, ``self.rate``.
 """
 
 from __future__ import annotations

@@ -32,6 +32,9 @@ Released    The authors' code (APPFL) differs from the paper, and from release t
             update is used. A late update gets the weight 0 if its client sends another one before it is used. That code
             also replaces BatchNorm's statistics by the clients', which the preset does not. In earlier releases the
             local learning rate decays with the number of steps, and ``join_factor`` is 1.2.
+
+The scheduler chooses the steps, so a subclass changes ``self.compass.min_steps`` and ``max_steps`` during a run, and
+not the rule's ``steps`` or ``epochs``.
 """
 
 from __future__ import annotations

@@ -21,6 +21,9 @@ FedSpeed (Sun et al. 2023, arXiv 2302.10429) is FedDyn with ``local=sam`` and al
 computes it. In the paper, the server averages x_K + h_i over the clients in S, and forgets the h_i of all others:
 ``strategy.correction=sampled``. With sampled clients this does not converge to the optimum. The paper also mixes the
 two gradients of a step; in the code and here, the second one has the weight 1.
+
+To change alpha during a run, change the rule's ``alpha`` and its ``prox``, of which alpha is a part. The h_i stay, so
+the corrections change by the same factor as alpha. This differs from the paper, and the run warns.
 """
 
 from __future__ import annotations

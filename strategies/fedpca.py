@@ -23,6 +23,8 @@ Departures  The paper's server averages the U_i of the clients in S, which is th
             [0, 1).
 
 The score of an anomaly is its distance from the subspace, ||x - Z Z^T x||^2 (``problem=pca``).
+
+A change of the rule's ``penalty`` during a run biases the server's mean, and the run warns.
 """
 
 from __future__ import annotations

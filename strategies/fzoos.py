@@ -315,7 +315,7 @@ class FZooS(Strategy):
     @classmethod
     @override
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
-        return OWN_PROBLEM
+        return OWN_PROBLEM  # each client keeps 150 models, which is too much for a neural network
 
     @override
     def unused_settings(self) -> dict[str, str]:

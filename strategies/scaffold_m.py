@@ -20,6 +20,9 @@ Departures  This is the paper's Algorithm 2, except that clients may make differ
             Private parameters (``problem.private``) have neither c nor g, and follow g_i alone.
 
 With beta = 1 this is SCAFFOLD, except that SCAFFOLD adds weight decay after the clipping and leaves it out of c_i.
+
+If ``lr`` changes during a run, g uses the rate with which the round's tasks have started, ``self.rate``. To change
+beta, change both the rule's and the strategy's.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from sphinx.pycode import ModuleAnalyzer
 
 from docs.site.markup import join, prose, table
 from fedsim.core import log
+from fedsim.runs.storage import keys
 from fedsim.runs.storage.assessment import site_table
 from fedsim.runs.storage.client_metrics import ClientMetrics
 from fedsim.runs.storage.summary import client_table
@@ -26,10 +27,11 @@ def pages() -> dict[str, str]:
     parts += ["## clients", _described(inspect.getdoc(client_table) or "", {})]
     parts += ["## client_metrics", _described(inspect.getdoc(ClientMetrics.table) or "", {})]
     parts += ["## sites", _described(inspect.getdoc(site_table) or "", {})]
+    parts += ["## Keys of the summary and the manifest", _described(keys.__doc__ or "", {}, "key")]
     return {"docs/reference/columns.md": join(*parts)}
 
 
-def _described(docstring: str, types: Mapping[str, str]) -> str:
+def _described(docstring: str, types: Mapping[str, str], head: str = "column") -> str:
     """Return a docstring as Markdown. Its lists of the form "- ``column``: meaning" become tables."""
     parts = []
     for paragraph in docstring.split("\n\n"):
@@ -40,5 +42,5 @@ def _described(docstring: str, types: Mapping[str, str]) -> str:
             cells = [(names, types.get(names.strip("`"), ""), prose(meaning)) for names, meaning in rows]
             parts.append(table(("column", "type", "meaning"), cells))
         else:
-            parts.append(table(("column", "meaning"), [(names, prose(meaning)) for names, meaning in rows]))
+            parts.append(table((head, "meaning"), [(names, prose(meaning)) for names, meaning in rows]))
     return join(*parts).replace("``docs/reference/files.md``", "[files of a run](files.md)")

@@ -451,7 +451,9 @@ class LocalSGD(Overridable, Recorded):
         only once, derive from :class:`fedsim.CorrectedSGD` instead.
 
         This is called after :meth:`begin`. A class that overrides ``direction``, or another method that is part of it,
-        switches this off, unless it defines ``as_correction`` again. So does a trial in which the two differ.
+        switches this off, unless it defines ``as_correction`` again. So does a trial in which the two differ by
+        more than 0.01 % after three steps from nonzero states and messages. It misses differences that appear only in
+        later steps, for other clients or for other values. Nodes and DP-SGD always follow ``direction``.
         """
         return None
 

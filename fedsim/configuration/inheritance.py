@@ -2,6 +2,17 @@
 
 Settings come in *layers*, such as an included study, the user's file and the command line. Each layer has values by
 dotted key, and takes precedence over the earlier ones. ``~key`` removes the value of an earlier layer.
+
+An inherited setting is left out if a later layer replaces its part, and:
+
+- the new choice lacks it or its whole part, as ``partition=iid`` lacks ``partition.alpha``;
+- the new choice needs a different type, or the setting would change the unit of its durations, as
+  ``availability.slot: round`` of ``bernoulli`` would for ``markov``;
+- it is a ``_target_`` that is not a subclass of the new choice;
+- it is a study's ``data.mean``, ``data.std`` or ``data.augment``, and does not fit the new data.
+
+A key that the old choice lacked, too, is rejected. One that is given with the new choice, or later, is checked as
+usual.
 """
 
 from __future__ import annotations

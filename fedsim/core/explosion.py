@@ -5,6 +5,8 @@ smaller: the loss of a trained model may multiply without harm. A run has diverg
 has grown by ``SMALL_GROWTH`` at some time and not recovered. With clients of few classes, however, the loss can be
 large while the accuracy rises. A run that has learnt therefore only counts if a loss has grown by ``LARGE_GROWTH``, or
 if the loss of the server's model ends with ``FINAL_GROWTH``.
+
+It has also diverged if all updates were rejected, which is the only case that is detected with ``eval_every=0``.
 """
 
 from __future__ import annotations

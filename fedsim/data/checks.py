@@ -1,6 +1,21 @@
 """Finds what makes a result on some data misleading, such as a column that gives the label away.
 
 Each finding needs strong evidence, so that clean data get none. The time is linear in rows and columns.
+
+- A column reveals the label if it alone predicts nearly all labels in a sample of up to 20,000 training rows. Two of
+  the first 20 date columns do so if their difference orders nearly all labels.
+- Ids are on both sides if test and training rows share values of a column with a name such as ``patient_id`` or
+  ``USUBJID``, or of a left-out column that looks like ids.
+- A split is lopsided if one very large group has most test rows, or there are far more test than training rows.
+- Rows are repeated if at least 3 test rows, and 0.5 % of them, are copies of training rows, beyond chance.
+- K classes are imbalanced if, without class weights, one has under min(6 %, 20 % / K) of the training rows; or if a
+  class has no training or no test rows.
+- A site is left out if it does not train, or has at least 50 rows but no test row.
+- A code may stand for missing values if -9, -99, -999, -9999, 99, 999 or 9999 occurs at least 3 times, and is the only
+  negative value, or further from the other values than their range.
+- A column is constant at a site if it has a single value at up to 3 sites with at least 20 rows each, beyond chance.
+- A column is far off at a site if its median there is over 4 standard deviations from that at a typical site, and the
+  two sites' ranges from the 10th to the 90th percentile do not overlap.
 """
 
 from __future__ import annotations

@@ -183,7 +183,11 @@ EARLIER = Encoding(inputs={"kind": "fedsim 0.2.0"})
 
 
 def _above_one(x: Tensor, high: float, where: str) -> Tensor:
-    """Convert values up to ``high > 1`` for a model that was trained on 0 to 1: to bytes, or to floats of its scale."""
+    """Convert values up to ``high > 1`` for a model that was trained on 0 to 1: to bytes, or to floats of its scale.
+
+    Whole numbers are bytes. Other values are taken as pixels if they exceed ``LARGEST_UNSCALED``, as resized ones do,
+    and otherwise stay, as a sensor's 1.02 does. All values of a call are converted alike.
+    """
     if high <= 1 + ROUNDING:
         return x.float()
     if (pixels := as_bytes(x, 255)) is not None:

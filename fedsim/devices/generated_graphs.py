@@ -21,7 +21,11 @@ MAXIMUM_DRAWS = 100
 
 
 class GeneratedGraph(Topology):
-    """Base class of connected graphs that are generated once for a run, and saved in its checkpoints."""
+    """Base class of connected graphs that are generated once for a run, and saved in its checkpoints.
+
+    A graph that is not connected is drawn again, up to 100 times. Edges get Metropolis weights. An object that is not
+    an attribute of a run's strategy, such as one within another topology, has the seed 0 unless it is given one.
+    """
 
     package = "networkx"  # for the manifest: another version may draw other graphs
     seed: int | None = None
@@ -59,6 +63,8 @@ class GeneratedGraph(Topology):
 class ErdosRenyi(GeneratedGraph):
     """An Erdos-Renyi graph: each pair of peers has an edge with probability ``p``.
 
+    It is NetworkX's ``erdos_renyi_graph``, and above 2,048 peers ``fast_gnp_random_graph``.
+
     Args:
         p: probability of an edge. Below ``ln(clients) / clients``, few graphs are connected.
         seed: seed of the graph; None for that of the run.
@@ -79,6 +85,8 @@ class ErdosRenyi(GeneratedGraph):
 
 class RandomRegular(GeneratedGraph):
     """A random graph in which all peers have the same number of neighbours.
+
+    It is NetworkX's ``random_regular_graph``, or the complement of one if ``degree`` exceeds half of the peers.
 
     Args:
         degree: number of neighbours of each peer; it must be even if the number of peers is odd.
@@ -149,7 +157,10 @@ class BarabasiAlbert(GeneratedGraph):
 
 
 class Torus(GeneratedGraph):
-    """A grid with wrap-around that is as square as possible, such as 4 rows of 5 peers."""
+    """A grid with wrap-around that is as square as possible, such as 4 rows of 5 peers.
+
+    Peers are numbered row by row, and their number must not be prime. With two rows, they have under four neighbours.
+    """
 
     @override
     def check(self, peers: int) -> None:

@@ -1,4 +1,8 @@
-"""Finds the names of clients in tables of devices and in files of edges."""
+"""Finds the names of clients in tables of devices and in files of edges.
+
+Two names within one file that differ only in letter case or Unicode form get a warning. A text file of edges or
+neighbours takes them as one peer; in all other files they stay two names.
+"""
 
 from __future__ import annotations
 

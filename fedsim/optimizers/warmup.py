@@ -2,6 +2,15 @@
 
 It is no field of ``Schedule``, which would reorder the arguments of a subclass that has such a field itself.
 A user's class stays as it was written until one of its objects gets this keyword.
+
+Then its constructor and ``__call__`` are wrapped. Direct calls include the warm-up, and calls through ``super()`` do
+not repeat it.
+
+- A class with an argument ``warmup`` of its own keeps that meaning, and gets no warm-up.
+- A constructor with ``**kwargs`` gets the keyword there, and must pass it on to that of its base class.
+- ``dataclasses.replace`` drops the warm-up, unless it is given again.
+- With ``%autoreload``, edits of methods apply, and new objects have the warm-up again. After other edits, IPython may
+  report that the reload has failed; then import the class again.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ Without the raylet, Ray ends the driver at its next access to the object store, 
   (``CoreWorker.RecoverObjects``). So the pool drops these values as soon as a check fails.
 
 Workers may go on training until then, so their reports do not show that the raylet runs.
+
+The run is not saved if it trains on GPUs, if the raylet shuts down gracefully, or if it dies just as the driver uses
+the object store. Nor is it on a cluster or after the user's ``ray.init()``, if the driver stays busy for about 15 s. A
+script that imports ``ray`` itself, and whose parent is process 1, goes on, but then exits with status 1.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ The first of these forms with which a function works is taken:
 3. The labels as floats in the shape of the outputs. Torch's binary losses need that for the labels of files.
 
 The second also replaces the first if only the first is broadcast over the batch.
+
+A function that pairs a tensor with itself, as in ``outputs.view(-1, 1) - outputs``, keeps the first. So does one whose
+values in the two forms differ for another reason, such as the labels -1 and 1; the run says so at its start.
 """
 
 from __future__ import annotations

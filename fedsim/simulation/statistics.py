@@ -52,7 +52,8 @@ class RunningStatistics:
         m + rule(s_i - m), within the smallest and the largest s_i          m: the median of the s_i
 
     Rules are made for updates, which lie around 0. A rule that clips the ``s_i`` themselves would shrink all variances,
-    and one that clips their changes would need thousands of rounds to reach a variance of 10000.
+    and one that clips their changes would need thousands of rounds to reach a variance of 10000. A user's rule gets
+    vectors of the model's size, with zeros for the parameters. With ``aggregator=flag``, the result is ``m``.
 
     Args:
         layout: layout of the model.

@@ -1,4 +1,13 @@
-"""Checks during a run that a user's subclass or copy of a method leaves no setting without effect."""
+"""Checks during a run that a user's subclass or copy of a method leaves no setting without effect.
+
+- Each new global model must follow a call of a robust aggregator. The run stops if the first one does not, unless the
+  class declares ``calls_aggregator = True``; otherwise it warns. With ``privacy.noise_by=server``, any model without
+  the call stops the run, also with a user's subclass of ``PrivateMean``.
+- The first new model must follow a call of the server optimizer. So a warm-up without it gets a warning, too.
+- A subclass must not reuse an attribute of its method, such as ``alpha`` in FedCompass. Copies of whole files may.
+
+Plain functions, and other aggregators and optimizers with a ``__call__`` of the user's, are not checked.
+"""
 
 from __future__ import annotations
 

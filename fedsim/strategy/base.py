@@ -77,7 +77,8 @@ class Strategy(Overridable, Recorded):
     """True if clients send their models to each other by ``fed.send``, and no updates to the server. Compression, noise
     and attacks that change updates are then rejected before the run, and not only noticed at the first message."""
     no_transfer_reason: ClassVar[str | None] = None
-    """Why the published replies of tasks with ``transfer=False`` need no noise, codec or attack; None if they do."""
+    """Why the published replies of tasks with ``transfer=False`` need no noise, codec or attack; None if they do.
+    A subclass that overrides ``on_reply``, ``aggregate`` or ``schedule`` must state this again."""
     mixing_columns_sum_to_one: bool = False
     """True if gossip steps keep the sum of the vectors, as in push-sum: the columns of the mixing matrix sum to 1, its
     rows need not, and a sender keeps the share of an offline receiver. Each step reads this when it begins."""
@@ -196,6 +197,7 @@ class Strategy(Overridable, Recorded):
         The run estimates its memory from this number, which limits nothing and changes no result. An
         :class:`Allowance` also names the setting that changes it, so that studies and reports can warn if other
         methods may train more clients. They ignore it if a subclass overrides :meth:`schedule` but not this method.
+        This is also called before :meth:`start`.
         """
         if self.all_clients_participate:
             return fed.clients

@@ -151,6 +151,7 @@ class Peers(Strategy):
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:
+        """Return 2 for DFedAvg, 3 if gossip in place would round differently, and 4 for most subclasses."""
         if not _avoids_copies(self, fed):
             return 4  # its model, the trained one, the reply, and the result of a gossip step
         in_round = 1 if fed._exchanges_in_place() else 2  # the reply is the trained model, and the result may be

@@ -1,4 +1,9 @@
-"""``fedsim compare --dry-run``: lets the stages plan a study with a cache that moves nothing, and starts no run."""
+"""``fedsim compare --dry-run``: lets the stages plan a study with a cache that moves nothing, and starts no run.
+
+The result's ``runs`` has the ``action`` and the ``reason`` of each known run: ``reuse``, ``continue``, ``repeat``,
+``start``, or ``leave`` if another job is making it or it needs another processor. ``undecided`` has the minimum and
+maximum number of further runs, which depend on the tuning.
+"""
 
 from __future__ import annotations
 

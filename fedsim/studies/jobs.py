@@ -1,6 +1,10 @@
 """Keeps jobs that have read different versions of a file from working on one study at the same time.
 
 Each job locks a file with its hashes. It waits only for earlier jobs, so the latest one ends last.
+
+A job keeps its Python and yaml files and its shared data as they were at its start. Each run itself reads other data,
+the other files that settings name, those in ``strategies/``, and modules that are first imported during the training.
+On a file system without locks, jobs do not wait, and the report warns of mixed versions.
 """
 
 from __future__ import annotations

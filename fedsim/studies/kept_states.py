@@ -1,4 +1,8 @@
-"""Chooses the runs of a study that may keep their last state, within :mod:`~fedsim.runs.storage.final_states`."""
+"""Chooses the runs of a study that may keep their last state, within :mod:`~fedsim.runs.storage.final_states`.
+
+These are the final runs that were long enough for a periodic checkpoint, or were continued. Above 1 GB, outdated runs
+and those whose copies continue lose their states, unless they had ``checkpoint.keep_final=true``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""The tuning of one method in one case and fold: which combinations go on after the pause, and which are added."""
+"""The tuning of one method in one case and fold: which combinations go on after the pause, and which are added.
+
+*Pruning.* Each run starts with the full budget, and pauses at its first evaluation at or after a quarter of it. The
+combinations are ranked by the criterion on their curves so far. The best go on, with all that tie with the last of
+them; if all of these fail or diverge, the next best go on. Then the pruned neighbours of the best combination go on,
+which differ from it by one step in one numeric key, until it has none left. A paused run starts again if code or the
+kind of machine has changed. Runs whose state cannot be saved are not pruned.
+
+*Extending.* Combinations are added one at a time, in the order of the grid's keys, with the best values of the other
+keys and the full budget. The grid ends at a smallest value of 0, which turns a setting off, and where its end *ties*
+with the next inner value: both have an equal score and an equal final value, and neither has diverged. If all
+combinations have diverged, it grows below its smallest values.
+"""
 
 from __future__ import annotations
 
@@ -240,6 +252,8 @@ class GridSearch:
 
 def next_value(numbers: Sequence[float], has_fractions: bool = False) -> float:
     """Return the value after the last of some rising or falling numbers.
+
+    It has six digits, and is rounded to an integer if all numbers are integers.
 
     Args:
         numbers: the ratio of the last two is continued, or their difference if one is not positive.

@@ -1,4 +1,7 @@
-"""Lets a folder keep its default tuning seed, which would otherwise change with the final seeds."""
+"""Lets a folder keep its default tuning seed, which would otherwise change with the final seeds.
+
+Only if it becomes a final seed itself does the study tune again, with a new default.
+"""
 
 from __future__ import annotations
 

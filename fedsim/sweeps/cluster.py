@@ -5,6 +5,12 @@ stored run, and returns them when the run is complete or paused.
 
 The command repeats lost tasks itself. Ray would repeat them with their first arguments, that is, with ``overwrite`` and
 without the newest checkpoint.
+
+If the head is lost, the command ends within about a minute. Preemptions that ``ray drain-node`` announces do not count
+as retries. A run without further retries is stopped, and tuning makes no choice until the command is repeated. If a
+run's process alone ends, the run is retried twice, the second time alone, and has then failed. A run that a node cannot
+continue starts again in a temporary folder, and its checkpoint stays until the new run replaces it; a Ray job first
+tries to continue it on the job's own node.
 """
 
 from __future__ import annotations

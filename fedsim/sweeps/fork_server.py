@@ -4,6 +4,10 @@ Python's own fork server would not do. A program has only one, whose processes w
 environment of its start. And it cannot fork a second server, which imports further modules.
 
 This is the launcher's side; :mod:`fedsim.sweeps.serving` runs in the server.
+
+A library is not imported here if its import starts a thread or CUDA, computes with torch, draws random numbers or keeps
+a file open. Runs get the environment variables, working directory and ``sys.path`` that the program has at the call. On
+macOS, a new process imports torch again, and a run's peak memory includes the earlier runs of its process.
 """
 
 from __future__ import annotations

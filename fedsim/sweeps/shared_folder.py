@@ -2,6 +2,9 @@
 
 The command locks a file in a hidden subfolder. A node that sees this lock, and can write beside it, shares the folder.
 Its runs save themselves when the lock is released, which also works after the loss of Ray's head.
+
+Any other node receives a run's stored checkpoint, works in a temporary folder, and returns the run when it is complete
+or paused. A run that another process has locked is waited for.
 """
 
 from __future__ import annotations

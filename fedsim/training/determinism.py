@@ -1,4 +1,13 @@
-"""Trains groups of tasks on a GPU as deterministically as torch can, and reports where it cannot."""
+"""Trains groups of tasks on a GPU as deterministically as torch can, and reports where it cannot.
+
+- Fused attention is deterministic only in torch's strict mode, so clients then use this mode. If it rejects another
+  operation, the task is repeated without it. The run is marked, and keeps this choice in resumes.
+- Reports and resumes compare the GPU model and the versions of CUDA and cuDNN. Ray workers that differ in these from
+  the first worker are not used, unless ``pool.mixed=true``.
+- With ``pool=ray``, a checkpoint waits for the tasks that the workers have, so that a resume forms the same stacks.
+- From version 5.27, transformers downloads GPU kernels from the hub. fedsim disables this, also in its copy of a model,
+  unless the user has passed a ``kernel_config``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Says what helps if memory runs out in the training of a task."""
+"""Says what helps if memory runs out in the training of a task.
+
+Three cases need no remedy, and only warn. A training set that exceeds half of a GPU's free memory is copied batch by
+batch, with the same results. Clients that do not fit together are trained one by one, and a batch of an evaluation is
+halved; both change the rounding.
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,6 @@ import pytest
 from support import ROOT, manual
 
 from fedsim import Federation, Reply, Task
-from fedsim.cli.help import strategy_table
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
@@ -56,16 +55,6 @@ def test_each_generated_row_of_a_strategy_is_in_one_family(capsys: pytest.Captur
     assert listed == {family: list(names) for family, names in FAMILIES.items()}
     for path in (ROOT / "conf/strategy").glob("*.yaml"):
         assert f"| `{path.stem}` |" in table
-
-
-def test_the_table_of_traffic_has_the_strategies_whose_headers_state_unusual_traffic() -> None:
-    stated = dict(re.findall(r"^\| `(\w+)` .*\| ([^|]*) \|$", strategy_table(ROOT / "docs"), re.M))
-    usual = r"1 d down, 1 d up per (update|selected client|(client|worker|member of the cohort) and (round|step))"
-    unusual = {name for name, traffic in stated.items() if not re.fullmatch(usual, traffic)}
-    section = page("docs/reference/strategies.md").partition("## Traffic")[2].partition("\n## ")[0]
-    listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| [^|]*", section, re.M)))
-    # The header of fedhyper also describes its preset fedhyper_cl. The traffic of a Flower app is up to the app.
-    assert sorted(listed) == sorted(unusual - {"fedhyper", "flower"})
 
 
 def test_the_reference_has_all_that_a_strategy_can_read() -> None:

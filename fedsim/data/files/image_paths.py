@@ -1,4 +1,7 @@
-"""Finds the images in a folder, with their classes and clients, and their division into training and test images."""
+"""Finds the images in a folder, with their classes and clients, and their division into training and test images.
+
+Circular links, and folders that are nested more than 32 levels deep, are left out.
+"""
 
 from __future__ import annotations
 

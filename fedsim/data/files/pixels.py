@@ -1,4 +1,8 @@
-"""Decodes an image file to the pixels that a viewer shows."""
+"""Decodes an image file to the pixels that a viewer shows.
+
+An image has at most 178,956,970 pixels, as in Pillow. With ``data.size``, a JPEG larger than Full HD is decoded at a
+reduced resolution, which is at least twice that size.
+"""
 
 from __future__ import annotations
 

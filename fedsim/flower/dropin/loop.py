@@ -2,6 +2,11 @@
 
 It is the loop of a simulation on the clock of its host, as in :mod:`fedsim.flower.server.deployment`. The tasks that
 start in an instant are sent with the next poll, after the evaluations of a round that has ended in this instant.
+
+In an asynchronous run, a node that fails repeatedly is paused for 1, 2, 4 and up to 60 s. The run ends if all nodes
+fail 3 times at the start, or 10 times in a row in an asynchronous run. After a timeout or a cancellation, a node gets
+its next task after its late reply, or after twice the ``timeout``. During the initial training and evaluations, the
+server stops waiting for a node after 20 times the longest reply time so far, but at least 5 s.
 """
 
 from __future__ import annotations

@@ -50,6 +50,10 @@ LOCAL_SETTINGS = (
 class DropInSettings:
     """The arguments of :func:`~fedsim.flower.dropin.as_strategy`. Those of Flower's FedAvg have the same names.
 
+    If a simulated client ignores the key of its local work, the task's duration follows from a similarly named key of
+    its ``run_config``, or else from ``strategy.epochs`` or ``strategy.local_steps``. A client that copies the whole
+    configuration is assumed to use it. A deployment records the requested steps or epochs.
+
     Args:
         cohort: nodes in a synchronous round, or updates in a round of an asynchronous method; default: all nodes.
         fraction_train: ``cohort`` as a share of the nodes.

@@ -1,4 +1,9 @@
-"""Adds a run to the folder of a federation, whose keys, superlink and nodes stay as they are."""
+"""Adds a run to the folder of a federation, whose keys, superlink and nodes stay as they are.
+
+The runs are ``run-2``, ``run-3`` and so on, with the same host, port and number of clients. Each states the size of its
+largest update, and the superlink accepts that much, also above its ``--largest-reply``. A folder that was not written
+from the current folder needs ``--trust``.
+"""
 
 from __future__ import annotations
 

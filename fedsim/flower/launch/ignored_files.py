@@ -2,6 +2,10 @@
 
 ``git check-ignore`` cannot do this: it needs Git and a repository, and it reads no rule below an ignored folder. So
 pathspec matches the patterns, and Git, if it is installed, only provides its settings and the tracked files.
+
+The ``.gitignore`` files above and below the folder count, and so do ``.git/info/exclude`` and the global ignore file. A
+rule that ignores the folder itself does not. As in Git, a tracked file is not ignored, unless the folder's own
+``.gitignore`` lists it.
 """
 
 from __future__ import annotations

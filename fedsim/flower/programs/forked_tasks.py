@@ -3,6 +3,9 @@
 The first process that Flower starts stays as this *template*. Later ones pass their arguments to it through a named
 pipe, and exit; Flower follows a task by its heartbeats, not by its process. Each task still has a process of its own.
 The template computes nothing, so it has neither torch's threads nor a context on a GPU, which a fork would break.
+
+The template keeps about 360 MB. The user's code and other libraries are imported for each task. Code that must set
+variables before torch is imported needs ``FEDSIM_NODE_FORK=0``.
 """
 
 from __future__ import annotations

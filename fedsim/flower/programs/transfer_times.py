@@ -3,6 +3,10 @@
 Flower only gives a server app whole replies. The superlink sees each request of a node, and starts the server app on
 its own machine. So it writes the times of each reply to a small file, which the server app reads. All times are from
 the clock of this machine, and none is reported by a node.
+
+Two machines' clocks cannot be compared, so training is recorded as if it began right after the download. With another
+superlink, or a server app that was started elsewhere, the time outside training is split evenly between download and
+upload.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 A site is *absent* while it has no node, or if its last task has ended with an error. While fewer than ``min_sites`` are
 present, the run has an *outage*: it sends no tasks, and its clock stops. The strategy does not see an outage. Its lost
 tasks stay open and are sent again afterwards, as after a resume, so that no round is spent.
+
+If all sites are required, a synchronous run without a deadline therefore gives the same model as without the outage, up
+to rounding. A task that is sent again counts once as traffic, but twice for privacy. A task that expires is dropped,
+unless its site is required, and the site is absent until its node has finished it. A resume may change ``min_sites``,
+the two waiting times and ``ttl_seconds``, for that resume only.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Ends a run on nodes whose tasks all fail."""
+"""Ends a run on nodes whose tasks all fail.
+
+A run that has no update yet ends with the tasks' error when each node has failed three times.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 A node finishes its task even if the run has ended, and handles the first message of the next run only afterwards.
 Flower does not tell such a node from one that hangs.
+
+The record is ``open_tasks`` in the federation's folder. A later run waits for such a node even beyond
+``deployment.wait_seconds``, and gives one that disconnects that time to come back. Without the record, a resume waits
+up to ``deployment.ttl_seconds`` for each connected node.
 """
 
 from __future__ import annotations

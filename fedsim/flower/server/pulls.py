@@ -4,6 +4,9 @@ Flower's ``Grid.pull_messages`` returns only when every requested reply that has
 reply is requested by itself, in a thread, and a request that takes long continues while the server does.
 ``fedsim superlink`` hides incomplete replies (:mod:`fedsim.flower.programs.reply_filter`), so there one request gets
 all.
+
+With Flower's own superlink, a long upload is noticed up to 12 s late, and with hundreds of nodes a reply waits for
+several polls.
 """
 
 from __future__ import annotations

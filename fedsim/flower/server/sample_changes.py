@@ -1,4 +1,8 @@
-"""Calls a strategy's ``on_samples`` when nodes have reported other numbers of examples."""
+"""Calls a strategy's ``on_samples`` when nodes have reported other numbers of examples.
+
+With sample weights, SCAFFOLD, FedDyn and FedADMM store one more vector for each site to correct their sums, and FedPE
+and FedPG always do. With FedAsync and discounts of stale updates, the model also depends on the order of arrivals.
+"""
 
 from __future__ import annotations
 

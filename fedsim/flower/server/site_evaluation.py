@@ -2,6 +2,9 @@
 
 Between synchronous rounds, the server waits for the nodes, and the run's clock stops. If nodes are training, it goes
 on, and adds each reply to the row of the model that the node has evaluated.
+
+The wait lasts at most ``round.deadline``. The server always waits for the final evaluation, and with
+``problem.monitor=personal`` for every one, up to ``deployment.ttl_seconds``.
 """
 
 from __future__ import annotations

@@ -7,6 +7,16 @@ may have any form: a sequence, a class with two parts, a ResNet with a new ``fc`
 The module's own ``forward`` always runs. To compute features, it is ended at the head. To use them, the layers of the
 backbone return placeholders, and the head gets the features in place of its inputs. The placeholders are NaN, so a
 trial shows whether the outputs depend on the backbone in any other way.
+
+Each process caches features for training and for evaluation, each in up to ``memory / (6 * cores)`` bytes, plus up to
+256 MiB for the client that it is training. Features that do not fit are recomputed. In training, none are cached with:
+
+- active dropout in the backbone, or BatchNorm in training mode;
+- ``data.augment``, random transformations, or a user's ``collate``;
+- hooks, or a ``forward`` that draws random numbers or assigns attributes or global variables;
+- a path from the backbone to the output that bypasses the first trained layer or block. To avoid this, put all that
+  follows the backbone into one submodule;
+- ``problem.compile``, ``privacy=examples``, or a local rule that has its own loss or changes examples.
 """
 
 from __future__ import annotations

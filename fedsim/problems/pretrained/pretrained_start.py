@@ -1,4 +1,9 @@
-"""Makes a loaded model of transformers fit a run: its adapters, the outputs of its head, and the size of its images."""
+"""Makes a loaded model of transformers fit a run: its adapters, the outputs of its head, and the size of its images.
+
+Images are resized to the first of these sizes that is set: ``model.size``, for which ViT's position embeddings are
+interpolated; that of the resumed run or of ``initial=``; ``crop_size`` or else ``size`` of
+``preprocessor_config.json``, if the model accepts it; ``image_size`` of ``config.json``; that of the data.
+"""
 
 from __future__ import annotations
 

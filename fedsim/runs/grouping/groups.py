@@ -3,6 +3,11 @@
 :func:`as_groups` loads runs and groups them by their settings. The label of a group names the settings in which the
 group differs from other groups, such as ``fedbuff, buffer_size=5``. :func:`over_seeds` computes the mean over the runs
 of a group.
+
+Runs with equal settings are other groups if they begin from different pretrained models, each with several seeds, or if
+their examples differ, also by random transformations in ``Dataset.from_clients``. A ``torch.device``, a copy of the
+seed and a list that the run fills do not count. :mod:`fedsim.runs.grouping.evidence` treats the values in users'
+objects.
 """
 
 from __future__ import annotations

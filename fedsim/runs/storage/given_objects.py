@@ -3,7 +3,9 @@
 The program makes these objects again when it resumes the run, and its model or its own code may share them. So a
 checkpoint has only their names and what the run has changed in them, and a resume makes the same changes.
 
-The list of these changes is closed. Any other one that is seen raises a ``CheckpointError``.
+The list of these changes is closed. Any other one that is seen raises a ``CheckpointError``: inserting into a list,
+adding a hook, editing an OmegaConf configuration, or drawing from an iterator. The run then continues with copies of
+plain data, and otherwise starts again. Attributes of a local rule that begin with ``_`` are not restored.
 
 ========= ===========================================================================
 kind      change

@@ -1,4 +1,9 @@
-"""The line of ``run.log`` that says where the wall time of a run went."""
+"""The line of ``run.log`` that says where the wall time of a run went.
+
+It leaves out loading the data and starting Ray. ``training`` is the time for which the driver trained, exchanged tasks
+with the workers or waited for them. ``checkpoints`` includes writing the tables. The average of busy workers is over
+all parts except their start.
+"""
 
 from __future__ import annotations
 
