@@ -3,10 +3,11 @@
 import contextlib
 import json
 import os
+import re
 
 import pytest
 import torch
-from support.written_runs import groups_of, write_run
+from support.written_runs import groups_of, made_up_run, write_run
 
 import fedsim
 from fedsim.cli.main import main
@@ -16,6 +17,7 @@ from fedsim.data import Dataset
 from fedsim.problems.models import Logistic
 from fedsim.report import make_report
 from fedsim.report.making import report_of_cases
+from fedsim.report.wording.conditions import unequal_conditions
 from fedsim.runs.grouping.cases import Case
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.sweeps.validation import values_by_key, warn_of_own_defaults
@@ -88,6 +90,24 @@ def with_unequal_work(folder, stopped):
 def test_local_work_gets_a_warning_only_if_the_budget_does_not_count_it(stopped, is_free, tmp_path):
     warnings = make_report(with_unequal_work(tmp_path, stopped)).warnings
     assert any("local work" in line for line in warnings) == is_free
+
+
+@pytest.mark.parametrize(
+    ("stopped", "clients", "steps", "unit"),
+    [
+        ("rounds", 100, 5, None),
+        ("rounds", 100, 10, "round"),
+        ("rounds", 10, 5, "update"),
+        ("updates", 100, 5, "update"),
+    ],
+)
+def test_more_clients_make_up_for_fewer_steps_in_a_budget_of_rounds(stopped, clients, steps, unit):
+    def group(clients, steps):
+        summary = {"stopped": stopped, "round": 2, "updates": 2 * clients, "samples": 2 * clients * steps}
+        return [made_up_run(summary=summary, accuracy=[0.1, 0.5, 0.9])]
+
+    lines = unequal_conditions({"FedAvg": group(10, 50), "Peers": group(clients, steps)})
+    assert [re.search(r"examples per (\w+)", line)[1] for line in lines] == ([unit] if unit else [])
 
 
 def test_a_warning_is_printed_once_and_a_file_of_the_output_has_it(tmp_path):

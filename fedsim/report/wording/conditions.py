@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import FedsimError
@@ -81,21 +81,34 @@ def _columns(groups: Groups, firsts: Sequence[Run]) -> list[Groups]:
 
 def _unequal_work(groups: Groups) -> list[str]:
     """Return a warning if groups differ in local work that their budget does not charge for."""
-    examples_per_update, lines = {}, list[str]()
-    for label, runs in groups.items():
-        samples, updates = (sum(run.totals.get(name, 0) for run in runs) for name in ("samples", "updates"))
-        examples_per_update[label] = samples / updates if updates else 0.0
-    known = [examples for examples in examples_per_update.values() if examples > 0]
     stops = {run.summary.get("stopped") for runs in groups.values() for run in runs}
     is_paid = bool(stops & set(PAID_WORK)) and stops <= {*PAID_WORK, "target", "patience"}
-    if known and max(known) > SIMILAR_WORK * min(known) and not is_paid:
-        if len(examples_per_update) > 10:
-            extremes = (choose(examples_per_update.items(), key=lambda each: each[1]) for choose in (min, max))
-            examples_per_update = dict(extremes)
-        texts = "; ".join(f"{label}: {examples:.0f}" for label, examples in examples_per_update.items())
-        line = f"groups differ in local work (examples per update: {texts}); for a fair comparison, set time_limit"
-        lines.append(Warned(line, "unequal examples per update", texts))
-    return lines
+    unit, examples = "update", _ratios(groups, "samples", "updates")
+    if is_paid or not _differ(examples):
+        return []
+    if stops == {"rounds"} and _differ(_ratios(groups, "updates", "round")):
+        unit, examples = "round", _ratios(groups, "samples", "round")  # more clients may make up for fewer steps
+        if not _differ(examples):
+            return []
+    if len(examples) > 10:
+        examples = dict(choose(examples.items(), key=lambda each: each[1]) for choose in (min, max))
+    texts = "; ".join(f"{label}: {each:.0f}" for label, each in examples.items())
+    line = f"groups differ in local work (examples per {unit}: {texts}); for a fair comparison, set time_limit"
+    return [Warned(line, f"unequal examples per {unit}", texts)]
+
+
+def _ratios(groups: Groups, numerator: str, denominator: str) -> dict[str, float]:
+    """Return the ratio of two totals of each group's runs; 0 if it is unknown."""
+    ratios = {}
+    for label, runs in groups.items():
+        above, below = (sum(run.totals.get(name, 0) for run in runs) for name in (numerator, denominator))
+        ratios[label] = above / below if below else 0.0
+    return ratios
+
+
+def _differ(ratios: Mapping[str, float]) -> bool:
+    known = [each for each in ratios.values() if each > 0]
+    return bool(known) and max(known) > SIMILAR_WORK * min(known)
 
 
 def _is_swept(groups: Groups, key: str) -> bool:
