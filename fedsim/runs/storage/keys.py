@@ -31,6 +31,7 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
 - ``flushed_subnormals``: where subnormal numbers count as zero, also after a resume: ``lstm``, or ``true`` for the
   whole gradient in runs that 0.11.0 began
 - ``winograd``: present if suitable convolutions use Winograd's algorithm. A run without it is resumed with torch's
+  convolutions
 - ``step_terms``: what local steps compute besides gradients
 - ``compute_caveat``: a warning about the simulated computing times, which reports repeat
 - ``method``, ``reference``, ``known_solution``: the strategy's class, whether it is one of the baselines
