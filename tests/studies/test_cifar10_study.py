@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import re
 import shutil
 import subprocess
 import sys
@@ -19,6 +20,8 @@ from support.releases import CODE, RELEASES, unpack
 from support.scripted import hashes
 
 import fedsim
+from experiments.cifar10.__main__ import write
+from experiments.cifar10.stored import store
 from fedsim.studies.begun import as_begun
 from fedsim.studies.file import read_study
 from fedsim.studies.plan import Plan
@@ -90,6 +93,31 @@ def test_the_lenet_study_tunes_each_method_around_its_value_in_cifar10(capsys, c
 def test_the_lenet_study_is_a_base_although_it_has_one() -> None:
     study = {"base": "cifar10_lenet", "methods": OTHERS | {"FedProx": {"like": "FedAvg", "local.prox": 0.1}}}
     assert len(fedsim.compare(study, "clients=30", out="study", dry_run=True).runs) == 3 * 3
+
+
+def test_the_tuned_study_tunes_all_rates_and_gives_equal_work(capsys, caplog) -> None:
+    assert len(fedsim.compare("cifar10_tuned", "clients=30", dry_run=True).runs) == 7 * 3
+    check_quiet("cifar10", capsys.readouterr().err, caplog)
+    study = read_study({"base": "cifar10_tuned"}, {})
+    assert {tuple(each.grid) for each in study.methods} == {("local.lr",)}
+    (peers,) = [each.settings for each in study.methods if each.label == "DFedSAM-MGS"]
+    assert peers["local.steps"] == study.settings["availability.p"] * study.settings["local.steps"]
+
+
+def test_the_stored_numbers_give_the_table_of_the_report() -> None:
+    grid = {"grid": {"local.lr": [0.1, 0.2]}}
+    methods = OTHERS | {"DFedSAM-MGS": None, "FedAvg": grid, "SCAFFOLD-M": grid}
+    study = {"base": "cifar10_tuned", "methods": methods, "tuning": {"by": "late"}}
+    result = fedsim.compare(study, *BRIEF, "seed=0,1", out="study", jobs=1)
+    Path("README.md").write_text("<!-- final -->\n\n| old |\n")
+    store(Path("study"), Path())
+    shutil.move("study", "elsewhere")
+    write(Path())
+    assert len(Path("tuning.csv").read_text().splitlines()) == 1 + 2 * 2
+    assert Path("curves.png").exists()
+    for label, estimate in result.reports["Same rounds"].rankings["late"].estimates.items():
+        (rate,) = result.chosen[f"{label}, Same rounds"].values()
+        assert re.search(rf"\| {label} \({rate}\) \| \**{100 * estimate.value:.1f}\b", Path("README.md").read_text())
 
 
 def test_the_published_result_is_that_of_the_included_study() -> None:

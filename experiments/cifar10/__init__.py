@@ -1,0 +1,1 @@
+"""The published result of the study ``cifar10_tuned``."""

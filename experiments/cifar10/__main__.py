@@ -1,0 +1,58 @@
+"""Writes the table and the figure from the stored numbers, without training: python -m experiments.cifar10 [STUDY]"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from pathlib import Path
+
+import pandas as pd
+
+from experiments.cifar10.stored import store, stored_groups
+from experiments.which.measures import ACCURACY, TRAFFIC
+from experiments.which.tables import summary
+from fedsim.report import make_report
+from fedsim.report.computed.run_metrics import late_mean
+from fedsim.runs import Run
+from fedsim.runs.grouping.groups import Groups
+
+FOLDER = Path(__file__).parent
+
+
+def table(groups: Groups) -> str:
+    """Return the Markdown table of the methods, each with its chosen learning rate."""
+    rows = [_row(label, run) for label, runs in groups.items() for run in runs]
+    return summary(pd.DataFrame(rows), (ACCURACY, TRAFFIC))
+
+
+def _row(label: str, run: Run) -> dict[str, object]:
+    return {
+        "method": f"{label} ({run.column('lr')[0]:g})",
+        "seed": run.seed,
+        ACCURACY.name: 100 * late_mean(run, "accuracy"),
+        TRAFFIC.name: run.column("bytes")[-1] / 1e6,
+    }
+
+
+def write(folder: Path) -> None:
+    """Replace the table on the page and the figure by those of the stored runs."""
+    groups, page = stored_groups(folder), folder / "README.md"
+    text = re.sub(r"(<!-- final -->\n\n)(\|.*\n)+", lambda old: old[1] + table(groups), page.read_text("utf-8"))
+    page.write_text(text, "utf-8")
+    figure = make_report(groups).figure(x=["round"])
+    figure.savefig(folder / "curves.png", dpi=150)
+    print(table(groups), end="")
+
+
+def main() -> None:
+    """Store the runs of the command line's study, if it names one, and write the results."""
+    parser = argparse.ArgumentParser(prog="python -m experiments.cifar10", description=__doc__.partition(":")[0])
+    parser.add_argument("study", nargs="?", type=Path, help="folder of cifar10_tuned, whose complete runs are stored")
+    if study := parser.parse_args().study:
+        store(study, FOLDER)
+    if stored_groups(FOLDER):
+        write(FOLDER)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,49 @@
+"""Keeps the numbers of the study's runs as CSV files, and reads them as runs again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pandas as pd
+import pyarrow as pa
+
+import fedsim
+from fedsim.report.computed.run_metrics import late_mean
+from fedsim.runs import Run
+from fedsim.studies.file import read_study
+
+LABELS = {each.settings["strategy"]: each.label for each in read_study({"base": "cifar10_tuned"}, {}).methods}
+"""The label of each strategy, in the order of the study."""
+
+COLUMNS = ["round", "time", "updates", "samples", "up_bytes", "down_bytes", "accuracy", "val_accuracy"]
+
+
+def store(study: Path, folder: Path) -> None:
+    """Write the scores of the complete trials, and the curve of each complete final run. The study may still run."""
+    trials = [
+        (LABELS[run.settings["strategy"]], run.settings["local.lr"], late_mean(run, "val_accuracy"))
+        for run in _complete(study / "tuning")
+    ]
+    scores = pd.DataFrame(sorted(trials), columns=["method", "local.lr", "late val_accuracy"])
+    scores.to_csv(folder / "tuning.csv", index=False, float_format="%.4g")
+    (folder / "final").mkdir(exist_ok=True)
+    for run in _complete(study / "final"):
+        curve = run.metrics[COLUMNS].assign(lr=run.settings["local.lr"])
+        name = f"{run.settings['strategy']}_seed{run.seed}.csv"
+        curve.to_csv(folder / "final" / name, index=False, float_format="%.6g")
+
+
+def _complete(stage: Path) -> list[Run]:
+    paths = [summary.parent for summary in sorted(stage.glob("*/summary.json"))]
+    return [run for run in map(fedsim.load, paths) if isinstance(run, Run) and run.finished]
+
+
+def stored_groups(folder: Path) -> dict[str, list[Run]]:
+    """Return the stored final runs of each method that has any."""
+    groups: dict[str, list[Run]] = {}
+    for strategy, label in LABELS.items():
+        for path in sorted(folder.glob(f"final/{strategy}_seed*.csv")):
+            config = {"strategy": {"name": strategy}, "seed": int(path.stem.rpartition("_seed")[2])}
+            results = {"metrics": pa.table(pd.read_csv(path)), "summary": {}, "clients": pa.table({})}
+            groups.setdefault(label, []).append(Run(None, config, {}, True, results))
+    return groups
