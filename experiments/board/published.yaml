@@ -364,8 +364,8 @@
   setting: FedADMM on MNIST, CNN, 10 of 100 clients with two shards, 10 epochs, penalty 10, the source's draws; round 20
   published: 41.5
   measure: 20
-  explanation: The curves agree within 2.1 points up to round 16, and then part. The order of the batches and of a
-    class's images differs from the source's; we have not tested whether this is the cause.
+  explanation: The order of the batches and of a class's images is not the log's, and moves single rounds by several
+    points. With our shards and another order of batches, the source's own program has 39.15.
 21b:
   study: '21'
   method: FedADMM
@@ -383,6 +383,8 @@
   published: 86.84
   measure: best
   against: 22d
+  explanation: All four of our numbers are higher, for an unknown reason. With pixels in 0 to 1 it is 88.82, so their
+    assumed scaling is not the cause; the model is assumed, too.
 22b:
   study: '22'
   method: FedSAM
@@ -391,6 +393,7 @@
   published: 86.83
   measure: best
   against: 22a
+  explanation: As 22a. As in the source, FedSAM is level with FedAvg.
 22c:
   study: '22'
   method: SCAFFOLD
@@ -399,6 +402,7 @@
   published: 87.89
   measure: best
   against: 22a
+  explanation: As 22a. Here SCAFFOLD is level with FedAvg, and in the source one point ahead.
 22d:
   study: '22'
   method: FedAvg-M
@@ -407,6 +411,7 @@
   published: 82.83
   measure: best
   against: 22a
+  explanation: As 22a. It is 2.3 points behind FedAvg, and in the source 4.0.
 23a:
   study: '23'
   method: FedAU
@@ -417,6 +422,8 @@
   measure: rounds
   target: 30
   against: 23c
+  explanation: After 20 rounds we have 29.2 %, and 28.6 % with a second seed. The JPEG copies may cost the missing
+    point; we lack the original files to test this.
 23b:
   study: 23-averages
   method: participants
@@ -443,4 +450,4 @@
   published: 100
   measure: rounds
   target: 45
-  against: 23a
+  explanation: One seed's curve is noisy. A second seed reaches 45 % after 100 rounds, as published.
