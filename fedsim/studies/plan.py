@@ -346,7 +346,8 @@ class Plan:
         for each in self.methods:
             if each.label in chosen.get(each.case, ()):
                 chosen[each.case][each.label] = used(chosen[each.case][each.label], [each])
-        self.study = replace(study, settings=used(study.settings, self.methods), methods=methods, chosen=chosen)
+        study = replace(study, settings=used(study.settings, self.methods), methods=methods, chosen=chosen)
+        self.study = checked_removals(study)  # a `~key` may now have nothing to remove
 
     def _kept(self, methods: Sequence[Method]) -> set[str]:
         return {override for each in methods for fitted in self._fitted_of(each) for override in fitted.kept}

@@ -47,7 +47,8 @@ def test_each_included_study_takes_other_parts(name):
     others = {"data": "digits", "model": "logistic", "partition": "iid", "availability": "markov", "schedule": "cosine"}
     plan = planned(read_settings(included_studies()[name]), others | {"schedule.rounds": 10})
     for method in (each for each in plan.methods if not each.epochs):
-        assert others.items() <= plan.runs(method, method.points[0], [0])[0].choices.items()
+        expected = {key: method.settings.get(key, choice) for key, choice in others.items()}  # its own take precedence
+        assert expected.items() <= plan.runs(method, method.points[0], [0])[0].choices.items()
     assert configs(read_again(plan)) == [plan.runs(each, each.points[0], [0])[0].config for each in plan.methods]
 
 
@@ -70,6 +71,12 @@ def test_each_place_replaces_a_part(more, changes):
     plan = planned(study(SKEWED, **more), changes)
     assert plan.printed == ["partition=iid ignores partition.alpha=3."]
     assert configs(plan) == configs(planned(study(IID))) == configs(read_again(plan))
+
+
+@pytest.mark.parametrize("place", ["methods", "scenarios"])
+def test_the_removal_of_a_replaced_setting_can_be_read_again(place):
+    plan = planned(study(SKEWED, **{place: {"A": {}, "B": {"~partition.alpha": None, "local.lr": 0.3}}}), IID)
+    assert configs(read_again(plan)) == configs(plan)
 
 
 def test_a_scenario_that_returns_to_the_old_choice_has_its_settings():
