@@ -1,8 +1,10 @@
-"""What the summaries of the experiments have in common: tables and intervals."""
+"""What the summaries of the experiments have in common: tables, intervals and generated parts of pages."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Interval
@@ -29,3 +31,11 @@ def duration(runs: Sequence[Run]) -> str:
     """Return how long the runs have taken, in one line."""
     seconds = sum(float(run.manifest["wall_seconds"]) for run in runs)
     return f"{len(runs)} runs, {seconds:.0f} seconds together"
+
+
+def fill_in(page: Path, name: str, text: str) -> None:
+    """Replace the generated part of a page that has this name, if the page exists."""
+    if page.exists():
+        block = f"<!-- {name} -->\n\n{text}\n\n<!-- end -->"
+        filled = re.sub(f"<!-- {name} -->.*?<!-- end -->", lambda _: block, page.read_text("utf-8"), flags=re.S)
+        page.write_text(filled, "utf-8")

@@ -1,14 +1,14 @@
-"""Writes the table and the figure from the stored numbers, without training: python -m experiments.cifar10 [STUDY]"""
+"""Writes the verdict, table and figure from stored numbers, without training: python -m experiments.cifar10 [STUDY]"""
 
 from __future__ import annotations
 
 import argparse
-import re
 from pathlib import Path
 
 import pandas as pd
 
-from experiments.cifar10.stored import store, stored_groups
+from experiments.cifar10.stored import store, stored_groups, stored_hours
+from experiments.summaries import fill_in
 from experiments.which.measures import ACCURACY, TRAFFIC
 from experiments.which.tables import summary
 from fedsim.report import make_report
@@ -35,13 +35,14 @@ def _row(label: str, run: Run) -> dict[str, object]:
 
 
 def write(folder: Path) -> None:
-    """Replace the table on the page and the figure by those of the stored runs."""
-    groups, page = stored_groups(folder), folder / "README.md"
-    text = re.sub(r"(<!-- final -->\n\n)(\|.*\n)+", lambda old: old[1] + table(groups), page.read_text("utf-8"))
-    page.write_text(text, "utf-8")
-    figure = make_report(groups).figure(x=["round"])
-    figure.savefig(folder / "curves.png", dpi=150)
-    print(table(groups), end="")
+    """Replace the verdict and the table on the page, and the figure, by those of the stored runs."""
+    groups = stored_groups(folder)
+    report = make_report(groups, baseline="FedAvg")
+    duration = f"The trials and the final runs took {stored_hours(folder):.1f} hours of one core."
+    text = f"> {' '.join(report.verdict)}\n\n{table(groups)}\n{duration}"
+    fill_in(folder / "README.md", "final", text)
+    report.figure(x=["round"]).savefig(folder / "curves.png", dpi=150)
+    print(text)
 
 
 def main() -> None:

@@ -20,17 +20,28 @@ COLUMNS = ["round", "time", "updates", "samples", "up_bytes", "down_bytes", "acc
 
 def store(study: Path, folder: Path) -> None:
     """Write the scores of the complete trials, and the curve of each complete final run. The study may still run."""
-    trials = [
-        (LABELS[run.settings["strategy"]], run.settings["local.lr"], late_mean(run, "val_accuracy"))
-        for run in _complete(study / "tuning")
-    ]
-    scores = pd.DataFrame(sorted(trials), columns=["method", "local.lr", "late val_accuracy"])
-    scores.to_csv(folder / "tuning.csv", index=False, float_format="%.4g")
+    trials = [_trial(run) for run in _complete(study / "tuning")]
+    if trials:  # a study with chosen values has none
+        scores = pd.DataFrame(trials).sort_values(["method", "lr"])
+        scores.to_csv(folder / "tuning.csv", index=False, float_format="%.4g")
     (folder / "final").mkdir(exist_ok=True)
     for run in _complete(study / "final"):
-        curve = run.metrics[COLUMNS].assign(lr=run.settings["local.lr"])
+        curve = run.metrics[COLUMNS].assign(lr=run.settings["local.lr"], wall_seconds=_seconds(run))
         name = f"{run.settings['strategy']}_seed{run.seed}.csv"
         curve.to_csv(folder / "final" / name, index=False, float_format="%.6g")
+
+
+def _trial(run: Run) -> dict[str, object]:
+    return {
+        "method": LABELS[run.settings["strategy"]],
+        "lr": run.settings["local.lr"],
+        "late val_accuracy": late_mean(run, "val_accuracy"),
+        "wall_seconds": _seconds(run),
+    }
+
+
+def _seconds(run: Run) -> int:
+    return round(run.manifest["wall_seconds"])
 
 
 def _complete(stage: Path) -> list[Run]:
@@ -47,3 +58,9 @@ def stored_groups(folder: Path) -> dict[str, list[Run]]:
             results = {"metrics": pa.table(pd.read_csv(path)), "summary": {}, "clients": pa.table({})}
             groups.setdefault(label, []).append(Run(None, config, {}, True, results))
     return groups
+
+
+def stored_hours(folder: Path) -> float:
+    """Return the sum of the wall times of the stored trials and final runs. Each had one core."""
+    trials = pd.read_csv(folder / "tuning.csv").wall_seconds.sum()
+    return float(trials + sum(pd.read_csv(path).wall_seconds[0] for path in folder.glob("final/*.csv"))) / 3600

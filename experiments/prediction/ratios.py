@@ -12,8 +12,9 @@ import pandas as pd
 from numpy.typing import ArrayLike
 
 import fedsim
-from experiments.prediction.results import PARTS, TOLERANCE, calibration_and_machine, fill_in, markdown, mean_parts
+from experiments.prediction.results import PARTS, TOLERANCE, calibration_and_machine, markdown, mean_parts
 from experiments.prediction.stages import METHODS, REFERENCE, Plan, time_of
+from experiments.summaries import fill_in
 from fedsim.runs.grouping.groups import t_interval
 
 

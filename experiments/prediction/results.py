@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import platform
-import re
 from pathlib import Path
 
 import pandas as pd
@@ -14,6 +13,7 @@ from matplotlib.figure import Figure
 import fedsim
 from experiments.prediction.network import SLEEPING
 from experiments.prediction.stages import METHODS, time_of
+from experiments.summaries import fill_in
 from fedsim.plots.timeline import client_timeline, timeline_legend
 
 TOLERANCE = 0.1
@@ -38,13 +38,6 @@ def write(out: Path, folder: Path) -> str:
     text = "\n\n".join([*_comparison(table, predictions["updates"]), *_conditions(out, devices)])
     fill_in(folder / "README.md", "results", f"{text}\n\n![Predicted and real timelines](timelines.png)")
     return text
-
-
-def fill_in(page: Path, name: str, text: str) -> None:
-    """Replace the generated part of a page that has this name, if the page exists."""
-    if page.exists():
-        block = f"<!-- {name} -->\n\n{text}\n\n<!-- end -->"
-        page.write_text(re.sub(f"<!-- {name} -->.*?<!-- end -->", lambda _: block, page.read_text(), flags=re.S))
 
 
 def mean_parts(run: fedsim.Run, devices: pd.DataFrame) -> pd.Series:

@@ -104,15 +104,19 @@ def test_the_tuned_study_tunes_all_rates_and_gives_equal_work(capsys, caplog) ->
     assert peers["local.steps"] == study.settings["availability.p"] * study.settings["local.steps"]
 
 
-def test_the_stored_numbers_give_the_table_of_the_report() -> None:
+def test_the_stored_numbers_give_the_verdict_and_the_table_of_the_report() -> None:
     grid = {"grid": {"local.lr": [0.1, 0.2]}}
     methods = OTHERS | {"DFedSAM-MGS": None, "FedAvg": grid, "SCAFFOLD-M": grid}
     study = {"base": "cifar10_tuned", "methods": methods, "tuning": {"by": "late"}}
     result = fedsim.compare(study, *BRIEF, "seed=0,1", out="study", jobs=1)
-    Path("README.md").write_text("<!-- final -->\n\n| old |\n")
+    Path("README.md").write_text("<!-- final -->\n\n| old |\n\n<!-- end -->\n")
+    store(Path("study"), Path())
+    shutil.rmtree("study/tuning")  # as in a study of the chosen values
     store(Path("study"), Path())
     shutil.move("study", "elsewhere")
     write(Path())
+    verdict = " ".join(result.reports["Same rounds"].verdict)
+    assert verdict.replace(" on the test set", "") in Path("README.md").read_text()  # the files do not name the split
     assert len(Path("tuning.csv").read_text().splitlines()) == 1 + 2 * 2
     assert Path("curves.png").exists()
     for label, estimate in result.reports["Same rounds"].rankings["late"].estimates.items():
