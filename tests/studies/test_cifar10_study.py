@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import yaml
 from support import ROOT, manual
@@ -21,7 +22,7 @@ from support.scripted import hashes
 
 import fedsim
 from experiments.cifar10.__main__ import write
-from experiments.cifar10.stored import store
+from experiments.cifar10.stored import store, stored_groups
 from fedsim.studies.begun import as_begun
 from fedsim.studies.file import read_study
 from fedsim.studies.plan import Plan
@@ -133,6 +134,16 @@ def test_the_published_result_is_that_of_the_included_study() -> None:
     assert differing == {"data", "data.path"}
     for method in included.methods:
         assert content["chosen"]["Same rounds"][method.label] in method.points
+
+
+def test_the_stored_runs_have_the_best_rates_of_the_stored_trials() -> None:
+    folder = ROOT / "experiments/cifar10"
+    trials = pd.read_csv(folder / "tuning.csv")
+    best = trials.sort_values("late val_accuracy").groupby("method").lr.last().to_dict()
+    study = read_study(yaml.safe_load((folder / "rates.yaml").read_text()), {})
+    assert {each.label: each.settings["local.lr"] for each in study.methods if not each.grid} == best
+    for label, runs in stored_groups(folder).items():
+        assert {run.column("lr")[0] for run in runs} == {best[label]}
 
 
 SMALL_NET = """
