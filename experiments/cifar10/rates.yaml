@@ -2,6 +2,7 @@
 base: cifar10_tuned
 title: LeNet on CIFAR-10 (JPEG copies)
 settings: {data: image_folder, data.path: CIFAR-10-images}
+tuning: null
 methods:
   FedAvg: {local.lr: 0.2}
   FedAU: {local.lr: 0.2}
