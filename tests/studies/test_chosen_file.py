@@ -105,7 +105,7 @@ def test_a_setting_stays_only_where_the_chosen_values_use_it(owner):
         ({"classes": ["a.B"]}, True, "must be a mapping"),
         ({"classes": {"stratgy": ["a.B"]}}, True, "did you mean"),
         ({"classes": {"strategy": "a.B"}}, True, "must be a list"),
-        ({"classes": {"strategy": ["a./tmp/b"]}}, True, "must be module.Name"),
+        ({"classes": {"strategy": ["a./folder/b"]}}, True, "must be module.Name"),
         ({"classes": {"strategy": ["a.fedavg"]}}, True, "another strategy of this name"),
     ],
 )
