@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import re
 from pathlib import Path
 
 import pandas as pd
 
 import fedsim
+from experiments.summaries import fill_in
 from experiments.which.measures import MEASURES
 from experiments.which.tables import numbers, summary
 from fedsim.studies.result import StudyResult
@@ -32,8 +32,7 @@ def write(name: str, result: StudyResult, folder: Path = FOLDER, page: Path = PA
 def replace_table(name: str, folder: Path = FOLDER, page: Path = PAGE) -> None:
     """Replace a study's table on the page by that of its stored numbers."""
     table = summary(pd.read_csv(folder / f"{name}.csv"), MEASURES[name])
-    text = re.sub(rf"(<!-- {name}\.csv -->\n\n)(\|.*\n)+", lambda old: old[1] + table, page.read_text("utf-8"))
-    page.write_text(text, "utf-8")
+    fill_in(page, f"{name}.csv", table.rstrip())
     print(table, end="")
 
 

@@ -128,7 +128,7 @@ def test_a_study_replaces_its_table(tmp_path: Path) -> None:
     }
     result = fedsim.compare(study, out=tmp_path / "runs", jobs=1)
     page = tmp_path / "page.md"
-    page.write_text("<!-- skewed.csv -->\n\n| old |\n\n<!-- alike.csv -->\n\n| other |\n")
+    page.write_text("<!-- skewed.csv -->\n\n| old |\n\n<!-- end -->\n<!-- alike.csv -->\n\n| other |\n\n<!-- end -->\n")
     write("skewed", result, tmp_path, page)
     slow, fast = (runs[0].metrics for runs in result.groups.values())
     low, high = (100 * each.accuracy.iloc[-2:].mean() for each in (slow, fast))
@@ -136,6 +136,6 @@ def test_a_study_replaces_its_table(tmp_path: Path) -> None:
     assert page.read_text("utf-8").splitlines()[4:] == [
         f"| slow | {low:.1f} |  |  |  | > 10.0 (0/1) |  |  |  |",
         f"| fast | {high:.1f} | {high - low:+.1f} | 1 of 1 | - | {rounds:.2f} | < {rounds / 10:.2f} | 1 of 1 | - |",
-        *("", "<!-- alike.csv -->", "", "| other |"),
+        *("", "<!-- end -->", "<!-- alike.csv -->", "", "| other |", "", "<!-- end -->"),
     ]
     assert list(pd.read_csv(tmp_path / "skewed_tuning.csv").remark.fillna("")) == ["", "chosen"]
