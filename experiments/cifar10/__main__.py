@@ -11,6 +11,7 @@ from experiments.cifar10.stored import store, stored_groups, stored_hours
 from experiments.summaries import fill_in
 from experiments.which.measures import ACCURACY, TRAFFIC
 from experiments.which.tables import summary
+from fedsim import FedsimError
 from fedsim.report import make_report
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.runs import Run
@@ -50,7 +51,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m experiments.cifar10", description=__doc__.partition(":")[0])
     parser.add_argument("study", nargs="?", type=Path, help="folder of cifar10_tuned, whose complete runs are stored")
     if study := parser.parse_args().study:
-        store(study, FOLDER)
+        try:
+            store(study, FOLDER)
+        except FedsimError as error:
+            parser.exit(2, f"{error}\n")
     if stored_groups(FOLDER):
         write(FOLDER)
 

@@ -19,15 +19,25 @@ COLUMNS = ["round", "time", "updates", "samples", "up_bytes", "down_bytes", "acc
 
 
 def store(study: Path, folder: Path) -> None:
-    """Write the scores of the complete trials, and the curve of each complete final run. The study may still run."""
-    trials = [_trial(run) for run in _complete(study / "tuning")]
+    """Replace the stored numbers by those of the study's complete runs. The study may still run.
+
+    Raises:
+        ConfigError: If it has no complete run, or other methods than ``cifar10_tuned``.
+    """
+    trials, finals = _complete(study / "tuning"), _complete(study / "final")
+    if not trials and not finals:
+        raise fedsim.ConfigError(f"{study}: has no complete run; name the folder of a study")
+    curves = {f"{run.settings['strategy']}_seed{run.seed}.csv": run for run in finals}
+    if len(curves) < len(finals) or any(run.settings["strategy"] not in LABELS for run in trials + finals):
+        raise fedsim.ConfigError(f"{study}: has other runs than those of cifar10_tuned; read its own report.md")
     if trials:  # a study with chosen values has none
-        scores = pd.DataFrame(trials).sort_values(["method", "lr"])
+        scores = pd.DataFrame(map(_trial, trials)).sort_values(["method", "lr"])
         scores.to_csv(folder / "tuning.csv", index=False, float_format="%.4g")
     (folder / "final").mkdir(exist_ok=True)
-    for run in _complete(study / "final"):
+    for old in folder.glob("final/*.csv"):  # a table must not mix two studies
+        old.unlink()
+    for name, run in curves.items():
         curve = run.metrics[COLUMNS].assign(lr=run.settings["local.lr"], wall_seconds=_seconds(run))
-        name = f"{run.settings['strategy']}_seed{run.seed}.csv"
         curve.to_csv(folder / "final" / name, index=False, float_format="%.6g")
 
 

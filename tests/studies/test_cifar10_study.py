@@ -112,6 +112,7 @@ def test_the_stored_numbers_give_the_verdict_and_the_table_of_the_report() -> No
     result = fedsim.compare(study, *BRIEF, "seed=0,1", out="study", jobs=1)
     Path("README.md").write_text("<!-- final -->\n\n| old |\n\n<!-- end -->\n")
     store(Path("study"), Path())
+    shutil.copy(ROOT / "experiments/cifar10/final/fedavg_seed4.csv", "final")  # of another study
     shutil.rmtree("study/tuning")  # as in a study of the chosen values
     store(Path("study"), Path())
     shutil.move("study", "elsewhere")
@@ -125,15 +126,30 @@ def test_the_stored_numbers_give_the_verdict_and_the_table_of_the_report() -> No
         assert re.search(rf"\| {label} \({rate}\) \| \**{100 * estimate.value:.1f}\b", Path("README.md").read_text())
 
 
-def test_the_published_result_is_that_of_the_included_study() -> None:
-    folder = ROOT / "experiments/cifar10"
-    content = yaml.safe_load((folder / "chosen.yaml").read_text())
-    published, included = read_study(content, {}), read_study({"base": "cifar10_lenet"}, {})
-    assert (published.budget, published.seeds) == (included.budget, included.seeds)
-    differing = {key for key, value in published.settings.items() if included.settings.get(key) != value}
-    assert differing == {"data", "data.path"}
-    for method in included.methods:
-        assert content["chosen"]["Same rounds"][method.label] in method.points
+@pytest.mark.parametrize("added", [{"strategy": "fedbuff"}, {"like": "FedAvg", "local.prox": 0.1}])
+def test_a_folder_of_other_runs_or_of_none_leaves_the_stored_numbers(added) -> None:
+    folder = shutil.copytree(ROOT / "experiments/cifar10", Path("copy"))
+    before = {path: path.read_bytes() for path in folder.rglob("*.csv")}
+    study = {"base": "cifar10", "methods": OTHERS | {"DFedSAM-MGS": None, "Mine": added}}
+    fedsim.compare(study, *BRIEF, "model=lenet", "seed=0", out="study", jobs=1)
+    for name, reason in (("study", "other runs"), ("typo", "no complete run")):
+        with pytest.raises(fedsim.ConfigError, match=reason):
+            store(Path(name), folder)
+    assert {path: path.read_bytes() for path in folder.rglob("*.csv")} == before
+
+
+def test_the_pages_show_the_stored_runs_of_all_seeds() -> None:
+    folder = shutil.copytree(ROOT / "experiments/cifar10", Path("copy"))
+    groups, study = stored_groups(folder), read_study({"base": "cifar10_tuned"}, {})
+    assert {label: [run.seed for run in runs] for label, runs in groups.items()} == {
+        each.label: list(study.seeds) for each in study.methods
+    }
+    write(folder)
+    page = (folder / "README.md").read_text()
+    assert page == (ROOT / "experiments/cifar10/README.md").read_text()
+    head, _, numbers = re.findall(r"^\| ?(.*?) ?\|$", (ROOT / "docs/how-to/cifar10.md").read_text(), re.M)[:3]
+    in_guide = dict(zip(head.split(" | "), numbers.split(" | "), strict=True))
+    assert in_guide == dict(re.findall(r"^\| (\S+) \([\d.]+\) \| \**([\d.]+ ± [\d.]+)", page, re.M))
 
 
 def test_the_stored_runs_have_the_best_rates_of_the_stored_trials() -> None:

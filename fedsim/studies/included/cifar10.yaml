@@ -1,6 +1,6 @@
 # Seven methods in the usual setting of their field: ResNet-18 on CIFAR-10, 100 clients, a tenth in each of
 # 1,000 rounds. Needs the data (fedsim data cifar10 --download), and weeks on a few CPU cores. We have only run
-# 15 rounds of its FedAvg, and its rates are not tuned. The study cifar10_lenet is its tuned form for a laptop.
+# 15 rounds of its FedAvg, and its rates are not tuned. The study cifar10_tuned is its tuned form for a laptop.
 title: ResNet-18 on CIFAR-10
 # A file name beside a value is its source in github.com/woodenchild95/FL-Simulator at 502bec6, the code of FedSpeed
 # (arXiv 2302.10429). "Ours" marks our own choices. All other values are fedsim's defaults.
