@@ -253,17 +253,8 @@ def check(number: int, folder: Path) -> None:
         assert hashes(resumed) == hashes(outcome.run)
 
 
+# This test comes first, so that its recorded time includes the draws, which are cached.
 @pytest.mark.xdist_group("pairs")  # each process would draw all cases
-@pytest.mark.parametrize(
-    "number",
-    [pytest.param(number, id=f"{number}-{name}") for number, name in enumerate(STRATEGY_OF_CASE)],
-)
-def test_invariants_hold_where_features_meet(number: int, tmp_path: Path) -> None:
-    print(drawn(number))  # shown if the test fails
-    check(number, tmp_path)
-
-
-@pytest.mark.xdist_group("pairs")
 @pytest.mark.parametrize(
     ("count", "least_pairs", "least_neutral"),
     [
@@ -272,11 +263,21 @@ def test_invariants_hold_where_features_meet(number: int, tmp_path: Path) -> Non
     ],
 )
 def test_the_cases_that_run_have_every_value_and_many_pairs(count: int, least_pairs: int, least_neutral: int) -> None:
-    """Rejected values are left out of a case, so a check that rejects too much would make the tests above empty."""
+    """Rejected values are left out of a case, so a check that rejects too much would make the next test empty."""
     covered = {each for number in range(count) for each in values_and_pairs(drawn(number))}
     assert [value for value in VALUES if (value,) not in covered] == []
     assert sum(len(each) == 2 for each in covered) >= least_pairs
     assert len({value for number in range(count) for value in neutral_values(number).items()}) >= least_neutral
+
+
+@pytest.mark.xdist_group("pairs")
+@pytest.mark.parametrize(
+    "number",
+    [pytest.param(number, id=f"{number}-{name}") for number, name in enumerate(STRATEGY_OF_CASE)],
+)
+def test_invariants_hold_where_features_meet(number: int, tmp_path: Path) -> None:
+    print(drawn(number))  # shown if the test fails
+    check(number, tmp_path)
 
 
 def test_neutral_rules_and_noise_at_the_server_keep_the_discounts_of_stale_updates(tmp_path: Path) -> None:
