@@ -443,7 +443,9 @@ def _add_report(commands: argparse._SubParsersAction[_Parser]) -> None:
         help="hyperparameters to tune, such as local.lr: keep only the values that are best on validation data",
     )
     report.add_argument(
-        "--by", help="criterion of --best: final (default), late (the last fifth), best, mean, or time to target"
+        "--by",
+        help="criterion of --best: speed (default with a target), final (default without), late (the last fifth), "
+        "best, mean, or time to target",
     )
     add_table_flags(report)
     add_figure_flags(report)

@@ -72,7 +72,8 @@ def main(
         html: whether to write ``report.html``, too, a page with all tables and figures.
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
         best: tuned settings, such as ``local.lr``. Only the groups with their best values are reported.
-        by: what ``best`` goes by, see :data:`~fedsim.report.computed.choice.CRITERIA`.
+        by: what ``best`` goes by, see :data:`~fedsim.report.computed.choice.CRITERIA`; default: ``speed`` with a
+            target, otherwise ``final``.
         table: print :meth:`Report.table` below the verdict, and write it. Its ``columns`` and ``value`` imply this.
         options: the band, limits and scales of the axes, and the looks of methods.
 
@@ -154,9 +155,7 @@ def _best(
 
     runs = [run for each in prefer_finished(groups).values() for run in each]
     level = target[0] if isinstance(target, Sequence) else target
-    criterion = criterion_for(
-        runs, by=by or "final", metric=metric, better=better, level=level, in_a_row=in_a_row or 1, warn=warn
-    )
+    criterion = criterion_for(runs, by=by, metric=metric, better=better, level=level, in_a_row=in_a_row or 1, warn=warn)
     kept, choices = keep_best(groups, ",".join(keys).split(","), criterion, warn)
     return kept, [choice_table(choices)] if choices else []
 

@@ -52,6 +52,7 @@ _CRITERIA = {
     "best": "best {}",
     "mean": "mean {} over the whole run",
     "time": "time to the target {}",
+    "speed": "speed to the target {}",
 }
 """The criteria of tuning in words, with a place for the column."""
 
@@ -289,15 +290,17 @@ def _tuning_remarks(case: Case, report: Report) -> list[str]:
     target, measure = report.comparison.target, report.measure
     if by not in _CRITERIA or measure is None or not report._ranking_verdict:
         return []
-    if by == measure and target.metric in (column, column.replace("val_", "", 1)):
+    suitable = "speed" if measure in COSTS else measure
+    if by in (measure, suitable) and target.metric in (column, column.replace("val_", "", 1)):
         return []
     metric, column = (label_or_key(each, target.labels) for each in (target.metric, column))
     ranked = f"{WORDS[measure].word} to the target" if measure in COSTS else _CRITERIA["late"].format(metric)
     tuned = _CRITERIA[by].format(column)
     line = f"Note: hyperparameters were tuned for the {tuned}, but methods are ranked by the {ranked}."
-    if measure in _CRITERIA:
-        line += f" To tune for that, write 'tuning: {{by: {measure}}}' in the study."
-    return [line]
+    remedy = f"'tuning: {{by: {suitable}}}'"
+    if measure == "rounds" and not case.rank_by:
+        remedy += " and 'rank_by: rounds'"
+    return [f"{line} To tune for that, write {remedy} in the study."]
 
 
 def _no_streak(in_a_row: int) -> str:

@@ -41,7 +41,7 @@ def dry_study(
         ConfigError: if the study would refuse to continue one of its runs.
     """
     folder = given_folder or unused_folder()
-    stages = Stages(plan, folder, launch, allow_changes)
+    stages = Stages(plan, folder, launch, allow_changes, bases)
     stages.cache = cache = DryCache(plan, folder, allow_changes, bases)
     if others := other_versions(folder, job_versions(cache.versions())):
         print_warning(f"{conflict_text(folder, others)}; this one would wait, and repeat that job's later runs, too")

@@ -15,24 +15,10 @@ from fedsim.runs.grouping.listed_cases import listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.cases import cases_of
 from fedsim.studies.claims import changed_conditions, claim_conditions
-from fedsim.studies.result import FINAL, TUNING, TUNING_FILE
+from fedsim.studies.result import FINAL
 from fedsim.studies.study import Study
 
 EDITED = "claims edited after the results"
-
-
-def default_criterion(study: Study, folder: Path, rerun: bool) -> str:
-    """Return the default of ``tuning.by``: ``late`` if that ranks the methods. A folder keeps its first default."""
-    if not rerun and any((folder / each).exists() for each in (TUNING, TUNING_FILE)):
-        return "late" if StudyRecord.read(folder).default_by == "late" else "final"
-    has_target = any(case.targets for case, _ in cases_of(study))
-    return "final" if has_target and study.rank_by != "late" else "late"
-
-
-def with_criterion(study: Study, by: str) -> Study:
-    """Return a study that is tuned ``by`` this criterion, unless it states how it is tuned."""
-    stated = study.stated and with_criterion(study.stated, by)
-    return replace(study, by=by if study.has_default_tuning else study.by, stated=stated)
 
 
 def first_plan(study: Study, folder: Path, rerun: bool) -> StudyRecord:

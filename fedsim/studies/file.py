@@ -12,7 +12,7 @@ from fedsim.configuration.inheritance import merged
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.core.checks import check_bool, check_choice, check_int
 from fedsim.core.errors import ConfigError
-from fedsim.report.computed.choice import CRITERIA
+from fedsim.report.computed.choice import CRITERIA, NEED_TARGET
 from fedsim.report.computed.measures import COSTS
 from fedsim.studies.base_merge import _on_base
 from fedsim.studies.claims import read_claims, with_fitting_claims
@@ -153,7 +153,12 @@ def _replace_seeds_and_target(content: dict[str, Any], changes: dict[str, Any]) 
 def _check_size(study: Study) -> None:
     tuned = sum(len(each.points) for each in study.methods)
     count = max(1, len(study.scenarios)) * prod(map(len, study.vary.values()))
-    if count > 1 and count * tuned > MAX_MEMBERS:
+    if tuned > MAX_MEMBERS:
+        raise ConfigError(
+            f"methods: their grids have {tuned:,} combinations together, but at most {MAX_MEMBERS:,} are allowed; "
+            "give fewer values"
+        )
+    if count * tuned > MAX_MEMBERS:
         raise ConfigError(f"study: has more than {MAX_MEMBERS:,} combinations of scenarios and values, give fewer")
 
 
@@ -166,8 +171,9 @@ def _check_tuning(study: Study) -> None:
             f"tuning.seeds={list(study.tuning_seeds)}: {both[0]} is a final seed, too, on which the chosen settings "
             "would look too good; take other seeds"
         )
-    targets = [study.targets if each.targets is None else each.targets for each in study.scenarios.values()]
-    if study.by == "time" and study.tuning_metric is not None:
-        raise ConfigError(f"tuning.metric={study.tuning_metric}: by=time needs the metric of the target; leave it out")
-    if study.by == "time" and not all(targets or [study.targets]):
-        raise ConfigError("tuning.by=time: needs a target, such as target: 0.7")
+    if study.by in NEED_TARGET and study.tuning_metric is not None:
+        raise ConfigError(
+            f"tuning.metric={study.tuning_metric}: by={study.by} needs the metric of the target; leave it out"
+        )
+    if study.lacks_target_for(study.by):
+        raise ConfigError(f"tuning.by={study.by}: needs a target, such as target: 0.7")

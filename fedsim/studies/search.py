@@ -108,7 +108,6 @@ class Search:
     def prune(self, criterion: Criterion) -> None:
         """Prune the paused trials that are among the best of no grid. Those that have ended by then cost no more."""
         paused = {each: each.at_pause for each in self.trials if each.at_pause and not each.at_pause.failed}
-        criterion = criterion.for_candidates(paused.values())
         kept = {trial for grid in self.grids for trial in grid.best_at_pause(grid.trials, criterion)}
         for trial, candidate in paused.items():
             trial.is_pruned = trial not in kept and not all(run.finished for run in candidate.runs)
@@ -167,7 +166,9 @@ class GridSearch:
 
     def best_at_pause(self, trials: Sequence[Trial], criterion: Criterion) -> list[Trial]:
         """Return those of some trials that go on: the best at the pause, and all that tie with the last of them."""
-        ranks = {each: criterion.rank(each.at_pause) for each in trials if each.at_pause and not each.at_pause.failed}
+        paused = {each: each.at_pause for each in trials if each.at_pause and not each.at_pause.failed}
+        criterion = criterion.for_candidates(paused.values())
+        ranks = {each: criterion.rank(candidate) for each, candidate in paused.items()}
         ranked = sorted(ranks, key=ranks.__getitem__)
         best, others = ranked[: self._kept], ranked[self._kept :]
         return best + [each for each in others if ranks[each].ties_with(ranks[best[-1]])]

@@ -23,7 +23,7 @@ from fedsim.runs.status import DONE
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.cases import cases_of
 from fedsim.studies.chosen_file import chosen_text
-from fedsim.studies.edits import default_criterion, first_plan, with_criterion, with_marks
+from fedsim.studies.edits import first_plan, with_marks
 from fedsim.studies.given_file import GivenStudy
 from fedsim.studies.labels import with_labels
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
@@ -36,6 +36,7 @@ from fedsim.studies.stage_runs import Launcher as Launcher
 from fedsim.studies.stage_runs import StageRuns
 from fedsim.studies.study import Study, in_fold
 from fedsim.studies.tuning import Tuning
+from fedsim.studies.tuning_criterion import DefaultCriterion
 from fedsim.sweeps.run_lines import print_hints
 from fedsim.sweeps.stops import Stop, StoppedError
 
@@ -95,15 +96,13 @@ class Stages:
 
     def begin(self) -> Beginning:
         """Prepare the stages and :attr:`planner`. Only the cache may change the folder."""
-        by = default_criterion(self.study, self.folder, self.plan.rerun)
-        self.study = with_criterion(self.study, by)
-        record = first_plan(self.study, self.folder, self.plan.rerun)
-        if any(len(self.plan.points(each)) > 1 for each in self.plan.methods):
-            record = record._replace(default_by=by)
-            if self.study.has_default_seed:
-                record = record._replace(default_seed=self.study.tuning_seeds[0])
+        self._criterion = DefaultCriterion(self.plan, self.folder, self._bases)
+        self.study = self._criterion.applied_to(self.study)
+        record = self._criterion.noted_in(first_plan(self.study, self.folder, self.plan.rerun))
+        if self._criterion.is_tuned and self.study.has_default_seed:
+            record = record._replace(default_seed=self.study.tuning_seeds[0])
         study, caveats = with_marks(self.study, record)
-        for line in (*self.plan.warnings, *caveats):
+        for line in (*self.plan.warnings, *self._criterion.warnings(), *caveats):
             self._warn(line)
         cache = self.cache
         cache.update()
@@ -134,6 +133,9 @@ class Stages:
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
+        caveats = [*caveats, *self._criterion.caveats(tuning)]
+        for line in caveats:
+            self._warn(line)
         self.print_held()
         self.failed += tuning_runs.failed.values()
         chosen, decided = chosen_values(self.plan, choices), self.planner.after(tuning, choices)

@@ -177,6 +177,12 @@ class Study:
         """For example ``seed 100`` or ``seeds 7, 8``."""
         return f"seed{'s' if len(self.tuning_seeds) > 1 else ''} {', '.join(map(str, self.tuning_seeds))}"
 
+    def lacks_target_for(self, by: str) -> bool:
+        """Return whether a criterion lacks its target: ``time`` needs one in every scenario, and ``speed`` in any."""
+        targets = [self.targets if each.targets is None else each.targets for each in self.scenarios.values()]
+        targets = targets or [self.targets]
+        return (by == "time" and not all(targets)) or (by == "speed" and not any(targets))
+
     def extensions(self, key: str) -> int:
         """Return how many values the tuning may add to a key of a grid."""
         return self.extend.get(key.lstrip("+"), 0) if isinstance(self.extend, Mapping) else self.extend

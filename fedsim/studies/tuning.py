@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from fedsim.core.errors import FedsimError
 from fedsim.core.warning_kinds import about
-from fedsim.report.computed.choice import CRITERIA, Choice, Criterion, criterion_for
+from fedsim.report.computed.choice import Choice, Criterion, criterion_for
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.loading import Warn
@@ -119,14 +119,17 @@ class Tuning:
         return [each for each in self._searches if each.method.case == case.label]
 
     def _set_criterion(self, case: Case, runs: Sequence[Run]) -> Criterion:
+        self._criteria[case.label] = self._criterion(case, runs, self._study.by)
+        return self._criteria[case.label]
+
+    def _criterion(self, case: Case, runs: Sequence[Run], by: str) -> Criterion:
         study = self._study
-        if study.tuning_metric is None:
-            level = case.targets[0] if case.targets else None
-            criterion = criterion_for(runs, study.by, study.metric, study.better, level, self._warn, study.in_a_row)
-        else:
-            criterion = criterion_for(runs, study.by, study.tuning_metric, None, None, self._warn, study.in_a_row)
-        self._criteria[case.label] = criterion
-        return criterion
+        if study.tuning_metric is not None:
+            return criterion_for(runs, by, study.tuning_metric, None, None, self._warn, study.in_a_row)
+        level = case.targets[0] if case.targets else None
+        if by == "speed" and level is None:
+            by = "late"
+        return criterion_for(runs, by, study.metric, study.better, level, self._warn, study.in_a_row, study.rank_by)
 
     def _choose(self, folds: Sequence[Search]) -> dict[str, Choice]:
         """Return the choices of a method. Single folds often choose the edge of a grid, so all must share a doubt."""
@@ -143,12 +146,34 @@ class Tuning:
         if (criterion := self._criteria.get(case.label)) is None:
             return ""
         # A report notes that tuning and ranking differ. That is needless if both choose the same values.
-        ranking = replace(criterion, by="late" if criterion.level is None else self._study.rank_by or "time")
-        agrees = ranking.by in CRITERIA and all(
-            each.choice(ranking).best is each.choice(criterion).best for each in self._of(case)
-        )
-        by = ranking.by if agrees and self._study.has_default_tuning else criterion.by
-        return f"{by} {criterion.column}"
+        if self._study.has_default_tuning and not self._chosen_otherwise(case, suitable := self._as_ranked(case)):
+            criterion = suitable
+        # Without `rank_by`, the final runs decide whether a report ranks by time or by rounds.
+        along_time = criterion.by == "speed" and criterion.cost == "time"
+        if along_time and self._chosen_otherwise(case, replace(criterion, cost="rounds")):
+            return f"time {criterion.column}"
+        return f"{criterion.by} {criterion.column}"
+
+    def slowed(self) -> list[str]:
+        """Return the labels of the methods for which ``speed`` would choose other values than the criterion in use."""
+        labels = []
+        for case in self._cases:
+            if case.label in self._criteria and (suitable := self._as_ranked(case)).by == "speed":
+                labels += [each.method.label for each in self._chosen_otherwise(case, suitable)]
+        return list(dict.fromkeys(labels))
+
+    def _as_ranked(self, case: Case) -> Criterion:
+        """Return the criterion that suits the ranking of a case."""
+        runs = [run for each in self._of(case) for trial in each.trials if trial.result for run in trial.result.runs]
+        if not runs:
+            return self._criteria[case.label]
+        return self._criterion(case, runs, "late" if self._study.rank_by == "late" else "speed")
+
+    def _chosen_otherwise(self, case: Case, other: Criterion) -> list[Search]:
+        used = self._criteria[case.label]
+        if used == other:
+            return []
+        return [each for each in self._of(case) if each.choice(other).best is not each.choice(used).best]
 
     def trials_text(self, case: Case) -> str:
         """Return :attr:`Case.trials`."""

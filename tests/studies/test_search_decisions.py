@@ -419,10 +419,10 @@ def test_each_fold_chooses_by_itself_and_only_an_edge_of_all_gets_a_warning(peak
 @pytest.mark.parametrize(
     ("fast", "study", "tuning", "by"),
     [
-        (0.9, {"target": 0.5}, {}, "time"),
+        (0.9, {"target": 0.5}, {}, "speed"),
         (0.6, {"target": 0.5}, {}, "final"),
         (0.9, {"target": 0.5}, {"by": "final"}, "final"),
-        (0.9, {"target": 0.5, "rank_by": "bytes"}, {}, "final"),
+        (0.9, {"target": 0.5, "rank_by": "bytes"}, {}, "speed"),
         (0.6, {"target": 0.5, "rank_by": "late"}, {}, "late"),
         (0.6, {}, {}, "late"),
     ],
@@ -455,3 +455,30 @@ def test_a_case_is_pruned_after_one_whose_runs_have_all_failed():
 
     found = tuned({"a": [1, 2, 4]}, curve, {"scenarios": {"bad": None, "good": None}}, prune=True)
     assert found.choices["M, good"].pruned == [{"a": 4}]
+
+
+def test_speed_takes_each_case_s_first_target_and_late_without_one():
+    scenarios = {"low": {"target": [0.5, 0.9]}, "high": {"target": [0.9, 0.5]}, "none": {}}
+    found = tuned(*by_table((0.7, 0.7), (0.2, 0.9), (0.1, 0.89)), {"scenarios": scenarios}, by="speed")
+    assert [each["a"] for each in found.chosen.values()] == [1, 2, 2]
+    assert [each.criterion.by for each in found.choices.values()] == ["speed", "speed", "late"]
+
+
+def test_speed_prunes_and_extends_by_the_curve_and_not_by_its_end():
+    def curve(a):
+        return peak(a, 16), peak(a, 1)
+
+    found = tuned({"a": [1, 2, 4, 8]}, curve, {"target": 0.5}, by="speed", extend=3)
+    assert (found.best, found.completed[4:]) == ({"a": 16}, [(16,), (32,)])
+    found = tuned({"a": [1, 2, 4, 8]}, curve, {"target": 0.5}, by="speed", prune=True)
+    assert (found.best, found.pruned) == ({"a": 8}, [(1,), (2,)])
+
+
+@pytest.mark.parametrize(
+    ("study", "slowed"), [({"target": 0.5}, ["N"]), ({"target": 0.5, "rank_by": "late"}, []), ({}, [])]
+)
+def test_the_methods_for_which_speed_would_choose_otherwise_are_named_once(study, slowed):
+    def curve(a, method, fold):
+        return peak(a, 4 if (method, fold) == ("N", 1) else 2), peak(a, 2)
+
+    assert tuned({}, curve, METHODS | study, folds=[0, 1], by="final").tuning.slowed() == slowed

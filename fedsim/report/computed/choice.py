@@ -19,6 +19,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.core.warning_kinds import AT_EDGE, Warned, about
+from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.report.computed.targets import Target, choose_target, first_reaching
 from fedsim.report.computed.unpriced import unpriced_work
@@ -26,10 +27,17 @@ from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import validation_twin
 from fedsim.runs.reference import is_reference
+from fedsim.runs.results import Floats
 
-CRITERIA = ("final", "late", "best", "mean", "time")
+CRITERIA = ("final", "late", "best", "mean", "time", "speed")
 """What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean
-over virtual time, or the time to the target."""
+over virtual time, the time to the target, or its speed.
+
+By ``speed``, the candidates that reach the target with all seeds come first, and the mean of the curve along the ranked
+cost decides. The first crossing of one curve would be noisier. However, the mean of a metric that falls by orders of
+magnitude only reflects its start, so for such a metric the cost to the target decides."""
+
+NEED_TARGET = ("time", "speed")
 
 NO_VALUES = "unchanged settings"
 """The text for the combination of an empty grid."""
@@ -75,13 +83,14 @@ class Rank(NamedTuple):
     """Sorts candidates, the best first. The values break ties, so that the order of the candidates does not matter."""
 
     has_diverged: bool
+    has_missed: bool
     loss: float
     final_loss: float
     values: list[tuple[str, int, Any]]
 
     def ties_with(self, other: Rank) -> bool:
         """Return whether two candidates have an equal score and an equal final value, and neither has diverged."""
-        are_equal = self.loss == other.loss and self.final_loss == other.final_loss
+        are_equal = (self.has_missed, self.loss, self.final_loss) == (other.has_missed, other.loss, other.final_loss)
         return are_equal and not (self.has_diverged or other.has_diverged)
 
 
@@ -93,8 +102,10 @@ class Criterion:
         column: the result of :func:`validation_column`.
         larger_is_better: which values of the column are better.
         by: one of ``CRITERIA``.
-        level: the target, for ``by="time"``.
+        level: the target, for ``time`` and ``speed``.
         in_a_row: the number of evaluations in a row that must reach it.
+        cost: the key in ``COSTS`` along which ``speed`` measures.
+        horizon: for ``speed``, the cost of the longest run that is compared. A shorter run keeps its last value.
     """
 
     column: str
@@ -102,22 +113,36 @@ class Criterion:
     by: str = "final"
     level: float | None = None
     in_a_row: int = 1
+    cost: str = "time"
+    horizon: float = 0.0
 
     def __str__(self) -> str:
         if self.by == "time":
             return f"seconds to {self.column} {self.level:g}"
+        if self._scores_cost:
+            return f"speed ({WORDS[self.cost].word} to {self.column} {self.level:g})"
+        if self.by == "speed":
+            return f"speed (mean {self.column} over {WORDS[self.cost].word})"
         return f"{self.by} {self.column}"
 
+    @property
+    def _scores_cost(self) -> bool:
+        return self.by == "time" or (self.by == "speed" and spans_decades(self.column))
+
     def score(self, run: Run) -> float:
-        """Return the number of a run: NaN if it has no values, and an infinite time if it has missed the target."""
+        """Return the number of a run: NaN if it has no values, and an infinite cost if it has missed the target."""
         if not run.has_metric(self.column):
             return math.nan
         is_measured = ~np.isnan(run.column(self.column))
         values, times = run.column(self.column)[is_measured], run.column("time")[is_measured]
-        if self.by == "time":
-            better = "larger" if self.larger_is_better else "smaller"
-            row = first_reaching(run, Target(self.column, self.column, self.level, False, better, self.in_a_row))
-            return math.inf if row is None else float(run.column("time")[row])
+        if self._scores_cost:
+            row = self._row_at_target(run)
+            return math.inf if row is None else float(self._costs(run)[row])
+        if self.by == "speed":
+            costs = self._costs(run)[is_measured]
+            spans = np.diff(costs, append=max(self.horizon, costs[-1]))
+            if spans.any():
+                return float(np.average(values[spans > 0], weights=spans[spans > 0]))
         if self.by == "late":
             return late_mean(run, self.column)
         if self.by == "best":
@@ -126,16 +151,33 @@ class Criterion:
             return float(np.average(values[:-1], weights=np.diff(times)))
         return float(run.column(self.column)[-1])
 
+    def _costs(self, run: Run) -> Floats:
+        return run.column(COSTS[self.cost].column)
+
+    def _row_at_target(self, run: Run) -> int | None:
+        better = "larger" if self.larger_is_better else "smaller"
+        return first_reaching(run, Target(self.column, self.column, self.level, False, better, self.in_a_row))
+
+    def has_missed(self, run: Run) -> bool:
+        """Return whether ``speed`` puts a run behind those that reach the target."""
+        return self.by == "speed" and (not run.has_metric(self.column) or self._row_at_target(run) is None)
+
     def loss(self, runs: Sequence[Run]) -> float:
         """Return the mean score of runs, with a sign such that smaller is better; infinity if it is not finite."""
         mean = _mean(map(self.score, runs))
-        sign = -1 if self.larger_is_better and self.by != "time" else 1
+        sign = -1 if self.larger_is_better and not self._scores_cost else 1
         return sign * mean if math.isfinite(mean) else math.inf
 
     def for_candidates(self, candidates: Iterable[Candidate]) -> Criterion:
         """Return the criterion for one method. Of a reference line, only the final value is shown, and counts."""
-        if any(is_reference(run) for each in candidates for run in each.runs):
+        return self.for_runs([run for each in candidates for run in each.runs])
+
+    def for_runs(self, runs: Sequence[Run]) -> Criterion:
+        """Return :meth:`for_candidates`, given all their runs."""
+        if any(map(is_reference, runs)):
             return replace(self, by="final")
+        if self.by == "speed":
+            return replace(self, horizon=max((float(self._costs(run)[-1]) for run in runs), default=0.0))
         return self
 
     def rank(self, candidate: Candidate) -> Rank:
@@ -143,7 +185,8 @@ class Criterion:
         runs = candidate.runs
         pairs = sorted(candidate.values.items())
         values = [(key, 0, value) if is_number(value) else (key, 1, str(value)) for key, value in pairs]
-        return Rank(any(map(self.has_diverged, runs)), self.loss(runs), replace(self, by="final").loss(runs), values)
+        has_diverged, has_missed = any(map(self.has_diverged, runs)), any(map(self.has_missed, runs))
+        return Rank(has_diverged, has_missed, self.loss(runs), replace(self, by="final").loss(runs), values)
 
     def has_diverged(self, run: Run) -> bool:
         """Return whether a run has diverged according to its validation data."""
@@ -167,25 +210,40 @@ def _mean(values: Iterable[float]) -> float:
 
 def criterion_for(
     runs: Sequence[Run],
-    by: str,
+    by: str | None,
     metric: str | None,
     better: str | None,
     level: float | None,
     warn: Warn,
     in_a_row: int = 1,
+    rank_by: str = "",
 ) -> Criterion:
     """Return the criterion for complete runs. ``metric`` and ``better`` have the defaults of a report.
 
+    Without ``by``, it is ``speed`` if there is a target, which the runs may state themselves, and otherwise ``final``.
+
     Raises:
-        ConfigError: if the runs have no validation data for the metric, or ``by="time"`` has no ``level``.
+        ConfigError: if the runs have no validation data for the metric, or ``time`` or ``speed`` has no target.
     """
-    check_choice("by", by, CRITERIA)
-    if by == "time" and level is None:
-        raise ConfigError("by=time: needs a target, such as 0.7")
+    if by is not None:
+        check_choice("by", by, CRITERIA)
     target = choose_target({"": runs}, metric=metric, level=level, better=better, warn=warn)
+    if by in (None, "speed") and not target.is_automatic:
+        level = target.level
+    if by is None:
+        by = "final" if level is None else "speed"
+    if by in NEED_TARGET and level is None:
+        raise ConfigError(f"by={by}: needs a target, such as 0.7")
     columns = {str(name): None for run in runs for name in run.history.columns}
     column = validation_column(target.metric, columns, runs[0].config, runs[0].manifest.get("known_solution") is True)
-    return Criterion(column, target.larger_is_better, by, level, in_a_row)
+    criterion = Criterion(column, target.larger_is_better, by, level, in_a_row)
+    if by != "speed":
+        return criterion
+    ranked = [run for run in runs if not is_reference(run)]
+    cost = rank_by if rank_by in COSTS else cost_of_budget(ranked)
+    if COSTS[cost].is_optional and not all(run.has_metric(COSTS[cost].column) for run in ranked):
+        return replace(criterion, by="late")  # which then ranks the methods, too
+    return replace(criterion, cost=cost)
 
 
 class Candidate(NamedTuple):
@@ -223,6 +281,7 @@ class Choice:
                 "added": each.values in self.added,
                 "stopped early (pruned)": each.values in self.pruned,
                 "diverged": any(map(self.criterion.has_diverged, latest)),
+                "misses the target": any(map(self.criterion.has_missed, each.runs)),
                 "failed": each.failed,
             }
             score = _mean(map(self.criterion.score, each.runs))
@@ -260,7 +319,8 @@ def choose(
         line = f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}"
         warn(Warned(line, "failed tuning runs"))
     stops = {run.summary.get("stopped") for each in candidates for run in each.runs}
-    if criterion.by in ("time", "mean") or stops & {"time_limit", "joules"}:
+    counts_work = criterion.by in ("time", "mean", "speed") and criterion.cost in ("time", "joules")
+    if counts_work or stops & {"time_limit", "joules"}:
         for line in unpriced_work([each.runs for each in candidates]):
             warn(about(label, line))
     best = min((each for each in candidates if each.runs and not each.failed), key=criterion.rank, default=None)

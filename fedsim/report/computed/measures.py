@@ -88,7 +88,7 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking], declare
     if (comparison.target.is_automatic or declared == "late") and "late" in ranked:
         return "late"
     runs = [run for runs in without_references(comparison.groups).values() for run in runs]
-    cost = declared or _cost_of_budget(runs)
+    cost = declared or cost_of_budget(runs)
     if cost not in ranked or not _can_decide(ranked[cost]):
         return "late" if "late" in ranked else None
     if not declared and _rounds_are_fairer(runs, ranked, cost):
@@ -96,7 +96,7 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking], declare
     return cost
 
 
-def _cost_of_budget(runs: Collection[Run]) -> str:
+def cost_of_budget(runs: Collection[Run]) -> str:
     """Return the cost, other than rounds, whose limit all runs have and most have used up; ``time`` without one."""
     budgets = {key: cost.limit for key, cost in COSTS.items() if cost.limit and key != "rounds"}
     given = [cost for cost, key in budgets.items() if all(run.setting(key) is not None for run in runs)]

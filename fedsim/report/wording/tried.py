@@ -31,10 +31,11 @@ def choice_table(choices: Mapping[str, Choice], labels: Mapping[str, str] | None
     rows = []
     for label, choice in choices.items():
         criterion = " ".join(label_or_key(word, texts) for word in str(choice.criterion).split(" "))
+        at_pause = choice.criterion.for_runs([run for runs in choice.at_pause.values() for run in runs])
         for values, score, remark in choice.rows():
             row = [worded(label), worded(values) or NO_VALUES, _score_text(score), criterion, remark]
             if has_paused:
-                row.append(_score_text(_mean(map(choice.criterion.score, choice.at_pause.get(values, ())))))
+                row.append(_score_text(_mean(map(at_pause.score, choice.at_pause.get(values, ())))))
             rows.append(row)
     return TextTable("hyperparameters tried, mean over seeds", columns, rows)
 

@@ -24,8 +24,10 @@ class StudyRecord(NamedTuple):
         failed: the name of each failed final run, its label, its method and its scenario.
         targets: the target of each scenario as a text, from before the first final result.
         claims: the conditions of each claim from that time.
-        default_by: the default of ``tuning.by`` in this folder; empty before its first tuning, and before 0.7.0.
+        default_by: the default of ``tuning.by`` in this folder; empty before its first tuning, unless it has values
+            from a tuned base, and before 0.7.0.
         default_seed: the default of ``tuning.seeds`` in this folder; None until it is tuned with one, and before 0.9.0.
+        stated_by: the ``tuning.by`` that its last tuning has stated; empty for the default, and before 0.13.0.
     """
 
     warnings: Sequence[str] = ()
@@ -36,6 +38,7 @@ class StudyRecord(NamedTuple):
     claims: Mapping[str, Mapping[str, str]] = {}
     default_by: str = ""
     default_seed: int | None = None
+    stated_by: str = ""
 
     @classmethod
     def read(cls, folder: Path) -> StudyRecord:
