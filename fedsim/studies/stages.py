@@ -130,6 +130,7 @@ class Stages:
         foreseen = self.planner.foresee()
         self._store(foreseen)
         if given is not None:
+            given = given._replace(overrides=[*given.overrides, *self._criterion.overrides()])
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()

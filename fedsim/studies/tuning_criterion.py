@@ -61,14 +61,20 @@ class DefaultCriterion:
         states_by = not self._study.has_default_tuning and self._study.tuning_metric is None
         return record._replace(default_by=self._by, stated_by=self._study.by if states_by else "")
 
+    def overrides(self) -> list[str]:
+        """Return the words with which the study is tuned in the same way in a new folder, without that of its base."""
+        by = self.applied_to(self._study).by
+        if self.is_tuned and self._study.has_default_tuning and by != self._as_ranked:
+            return [f"tuning.by={by}"]
+        return []
+
     def warnings(self) -> list[str]:
         """Return a line if the base makes the study use another criterion than it would on its own."""
-        by = self.applied_to(self._study).by
-        if not (self.is_tuned and self._study.has_default_tuning) or by != self._of_base or by == self._as_ranked:
+        if self.overrides() != [f"tuning.by={self._of_base}"]:
             return []
         return [
-            f"new grids are tuned with tuning.by={by}, like the methods of the base; to use {self._as_ranked}, run the "
-            f"base and then this study with tuning.by={self._as_ranked}"
+            f"new grids are tuned with tuning.by={self._of_base}, like the methods of the base; to use "
+            f"{self._as_ranked}, run the base and then this study with tuning.by={self._as_ranked}"
         ]
 
     def caveats(self, tuning: Tuning) -> list[str]:

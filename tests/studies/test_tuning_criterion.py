@@ -77,6 +77,7 @@ def test_an_old_folder_trains_nothing_and_its_verdict_has_the_remedy(default_by,
     (line,) = about_tuning(result.report.verdict)
     assert "settings of FedAvg; run the study with tuning.by=speed" in line
     assert about_tuning(make_report("out", warn=print).verdict) == [line]
+    assert "# overrides: tuning.by=final\n" in Path("out/study.yaml").read_text()
 
     result = fedsim.compare(STUDY, "tuning.by=speed", out="out")
     assert (result.chosen["FedAvg"], [each.parent.name for each in trained]) == (FAST, ["final"])
