@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Self
 
 __all__: list[str] = []
@@ -12,7 +13,7 @@ AT_EDGE = "at the edge of the grid"
 
 
 class Warned(str):
-    """The text of a warning that may recur for other methods or cases.
+    """The text of a warning that may recur for other methods or cases. Users get plain texts, which they can store.
 
     Attributes:
         topic: what all warnings of its kind are about; default: the text, so that it is the only one of its kind.
@@ -28,6 +29,17 @@ class Warned(str):
         line.topic = topic or getattr(text, "topic", str(text))
         line.place = place or getattr(text, "place", str(text))
         return line
+
+
+class WithTopics(partial[None]):
+    """One of fedsim's own ``warn`` functions, which gets each warning with its topic."""
+
+
+def with_plain_texts(warn: Callable[[str], None]) -> Callable[[str], None]:
+    """Return a function that passes each warning to ``warn`` as a plain ``str``, unless that needs the topics."""
+    if isinstance(warn, WithTopics):
+        return warn
+    return lambda line: warn(str(line))
 
 
 def about(subject: str, text: str) -> Warned:

@@ -11,6 +11,9 @@ WARNING = "warning: "
 LISTED = 8
 """Number of names after which a list in a message is cut short."""
 
+UNLABELLED = "without a label, first"
+"""A part of the note that ``skip_unlabelled`` has left out rows."""
+
 
 def listed(names: Iterable[Any], limit: int | None = LISTED) -> str:
     """Return the first ``limit`` names on one line, and how many others there are."""
@@ -28,7 +31,3 @@ def shown(value: Any) -> str:
 def counted(number: int, noun: str) -> str:
     """Return a number with a noun, such as ``1 row`` or ``1,200 rows``."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
-class UnlabelledRows(str):
-    """The note that ``skip_unlabelled`` has left out rows."""

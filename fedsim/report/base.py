@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import check_outputs, is_output, output
+from fedsim.core.warning_kinds import Warned
 from fedsim.plots.options import FigureOptions, StyleOptions, check_options
 from fedsim.plots.style import OwnAxes, titled
 from fedsim.report.computed.claims import ClaimResult
@@ -53,8 +54,23 @@ class BaseReport(ABC):
     title: str
     name: str
     figure_options: Mapping[str, Any]
+    _topics: Mapping[str, Warned]
+    """The warnings that have a topic, by their text."""
     _figure_files: ClassVar[Sequence[str]] = ()
     """The files of :meth:`_write_figures`, without those of the report by site."""
+
+    def _set_topics_aside(self, name: str) -> None:
+        """Make the lines of a public field plain texts, because YAML and ``torch.load`` refuse a subclass."""
+        if warned := {str(line): line for line in getattr(self, name) if isinstance(line, Warned)}:
+            object.__setattr__(self, "_topics", {**self._topics, **warned})
+            object.__setattr__(self, name, list(map(str, getattr(self, name))))
+
+    def _with_topics(self, lines: Sequence[str]) -> list[str]:
+        return [self._topics.get(line, line) for line in lines]
+
+    @property
+    def _warned(self) -> list[str]:
+        return self._with_topics(self.warnings)
 
     @property
     @abstractmethod
@@ -156,7 +172,7 @@ class BaseReport(ABC):
 
     @property
     def _opening(self) -> Opening:
-        return Opening(self.verdict, self._opening_tables, self.limitations, counted_warnings(self.warnings))
+        return Opening(self.verdict, self._opening_tables, self.limitations, counted_warnings(self._warned))
 
     @property
     def _terminal_opening(self) -> Opening:
@@ -172,12 +188,12 @@ class BaseReport(ABC):
 
     def _markdown(self) -> str:
         """Return the content of ``report.md``."""
-        opening, details = self._opening, [*self._all_blocks, *warning_tables(self.warnings)]
+        opening, details = self._opening, [*self._all_blocks, *warning_tables(self._warned)]
         return f"{as_markdown(opening.blocks, opening.verdict)}\n## Details\n\n{as_markdown(details)}"
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         opening = self._opening
-        details = [*self._all_blocks, *([note] for note in self.notes), *warning_tables(self.warnings)]
+        details = [*self._all_blocks, *([note] for note in self.notes), *warning_tables(self._warned)]
         return as_cell(opening.blocks, (), figure or self.figure(), opening.verdict, details)
 
     def _with_stated(self, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -223,8 +239,8 @@ class BaseReport(ABC):
     def tables_with_warnings(self) -> list[TextTable]:
         """The tables, with each kind of warning below the first one, and the cases of the warnings in a last one."""
         first, *others = self.tables
-        notes = [*first.notes, *warning_notes(counted_warnings(self.warnings))]
-        return [replace(first, notes=notes), *others, *warning_tables(self.warnings)]
+        notes = [*first.notes, *warning_notes(counted_warnings(self._warned))]
+        return [replace(first, notes=notes), *others, *warning_tables(self._warned)]
 
     def table(
         self,
@@ -247,7 +263,7 @@ class BaseReport(ABC):
         """
         keys = [key.strip() for key in columns.split(",") if key] if isinstance(columns, str) else columns
         texts = {str(name): str(text) for name, text in (headings or {}).items()}
-        return results_table(self._outcomes, keys, value, texts, self.warnings)
+        return results_table(self._outcomes, keys, value, texts, self._warned)
 
     def print(self, format: str | None = None) -> None:
         """Print the verdict and one table; or all tables, in one of the formats of :meth:`text`."""

@@ -12,6 +12,7 @@ from fedsim.core.checks import check_choice, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, is_output
 from fedsim.core.terminal import print_wrapped
+from fedsim.core.warning_kinds import WithTopics
 from fedsim.plots.options import CommandOptions, figure_options
 from fedsim.report.base import TABLE_FILE, BaseReport, file_names
 from fedsim.report.earlier_table import older_table
@@ -100,11 +101,12 @@ def main(
         make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
     )
     with printed_at_the_end(output.folder and output.folder / "report.md") as warnings:
+        warn = WithTopics(warnings.append)
         groups: Groups = {}
         tried: list[TextTable] = []
         if best:
-            groups, tried = _best(directories, best, warnings.append, by, metric, better, target, in_a_row)
-        report = make(groups or directories, warn=warnings.append, warnings=warnings, extra_tables=tried)
+            groups, tried = _best(directories, best, warn, by, metric, better, target, in_a_row)
+        report = make(groups or directories, warn=warn, warnings=warnings, extra_tables=tried)
         if has_table:
             show_table(report, report.table(columns, value=value), format, output.folder, overwrite)
         elif format and is_whole_study and not (has_scenarios(directories) or report.claims or report._notice):
@@ -120,7 +122,7 @@ def main(
 def _print_without_the_study(report: Report, make: partial[Report], directories: Sequence[str], format: str) -> None:
     """Print all tables for programs, which have never had the target and the baseline of a study without claims."""
     warnings: list[str] = []
-    plain = make(as_groups(directories, warnings.append), warnings=warnings, warn=lambda _: None)
+    plain = make(as_groups(directories, WithTopics(warnings.append)), warnings=warnings, warn=lambda _: None)
     if plain.tables != report.tables:
         print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
     plain.print(format)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from fedsim.core.checks import check_int
-from fedsim.core.warning_kinds import with_case_names
+from fedsim.core.warning_kinds import WithTopics, with_case_names, with_plain_texts
 from fedsim.report.computed.baselines import find_baselines
 from fedsim.report.computed.claims import ClaimResult, claim_results, with_disagreements
 from fedsim.report.computed.comparison import compare
@@ -101,7 +101,8 @@ def make_report(
     only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
     with printed_at_the_end("report.warnings") as printed:
         if warn is print_warning:
-            warn = printed.append
+            warn = WithTopics(printed.append)
+        warn = with_plain_texts(warn)
         lines, note = _collector(warnings, warn)
         listed = cases_of_runs(runs, note) if isinstance(runs, list) else []
         if not listed and isinstance(only, str | os.PathLike):
@@ -127,7 +128,7 @@ def _collector(earlier: Sequence[str], warn: Warn) -> tuple[list[str], Warn]:
             lines.append(line)
             warn(line)
 
-    return lines, note
+    return lines, WithTopics(note)
 
 
 def _report_of_groups(
@@ -223,7 +224,7 @@ def report_of_cases(
         case.label: _without_automatic_target(_report_of_case(case, given, caveats, warn=_ignore)) for case in cases
     }
     reports = _with_streak_warnings(reports)
-    of_cases = with_case_names({label: each.warnings for label, each in reports.items()})
+    of_cases = with_case_names({label: each._warned for label, each in reports.items()})
     lines = [line for line in of_cases if line not in warnings]
     for line in lines:
         warn(line)
@@ -238,7 +239,7 @@ def _stated_by_study(cases: Sequence[Case], given: Mapping[str, Any]) -> dict[st
     first = cases[0]
     # The limits and the scale of the y axis belong to the study's metric.
     figure = {key: each for key, each in first.figure.items() if not ("metric" in given and key.startswith("y"))}
-    limitations = with_case_names({case.label: case.limitations for case in cases})
+    limitations = list(map(str, with_case_names({case.label: case.limitations for case in cases})))
     return {"title": first.title, "name": first.name, "limitations": limitations, "figure_options": figure}
 
 

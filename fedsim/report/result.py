@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_choice
+from fedsim.core.warning_kinds import Warned
 from fedsim.plots.curves import XAxis
 from fedsim.plots.names import shown_label
 from fedsim.plots.options import FigureOptions, StyleOptions
@@ -76,6 +77,11 @@ class Report(BaseReport):
     """Whether the runs are those of a study."""
     limitations: Sequence[str] = ()
     """What the study says that it does not show. The summary has these lines."""
+    _topics: Mapping[str, Warned] = field(default_factory=dict, compare=False, kw_only=True)
+
+    def __post_init__(self) -> None:
+        self._set_topics_aside("warnings")
+        self._set_topics_aside("caveats")
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
@@ -112,7 +118,8 @@ class Report(BaseReport):
         if not self._ranking_verdict:
             return []
         is_ranked = self.measure and self.rankings[self.measure].order  # otherwise the first sentence has the reason
-        limits = reservations([self.comparison] if is_ranked else [], self.failed, self.caveats, self.warnings)
+        caveats = self._with_topics(self.caveats)
+        limits = reservations([self.comparison] if is_ranked else [], self.failed, caveats, self._warned)
         return [*self._ranking_verdict, *limits, *self._site_asides]
 
     @property
@@ -129,7 +136,7 @@ class Report(BaseReport):
     def _terminal_opening(self) -> Opening:
         if self._answer is None:
             return self._opening
-        troubles = reservations([self.comparison], self.failed, self.caveats, ())
+        troubles = reservations([self.comparison], self.failed, self._with_topics(self.caveats), ())
         sentences = [*brief_site_verdict(self._answer.results), *troubles, *map(Aside, self._ranking_verdict[:1])]
         return self._opening._replace(verdict=self._after_claims(sentences))
 
@@ -293,7 +300,7 @@ class Report(BaseReport):
 
     def _page(self, curves: Figure, others: Mapping[str, Figure], options: FigureOptions) -> str:
         opening = self._opening._replace(warnings=())
-        rest = self.warnings, curves, self.notes, options, opening.verdict, opening.blocks, others
+        rest = self._warned, curves, self.notes, options, opening.verdict, opening.blocks, others
         return as_page(self.comparison, self._all_blocks, *rest, bool(self._answer), Head(self._title))
 
 

@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from fedsim.core.checks import check_choice, parse_scalar
 from fedsim.core.outputs import output
+from fedsim.core.warning_kinds import Warned
 from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
 from fedsim.plots.style import OwnAxes
 from fedsim.report.base import BaseReport
@@ -77,7 +78,11 @@ class ScenarioReport(BaseReport):
     """What the study states under ``figure``."""
     limitations: Sequence[str] = ()
     """What the study says that it does not show. The summary has these lines."""
+    _topics: Mapping[str, Warned] = field(default_factory=dict, compare=False, kw_only=True)
     _figure_files = FIGURE_FILES
+
+    def __post_init__(self) -> None:
+        self._set_topics_aside("warnings")
 
     @property
     def _outcomes(self) -> list[Outcome]:
@@ -96,7 +101,7 @@ class ScenarioReport(BaseReport):
     def _only(self) -> Report | None:
         """The report of a single case, with the study's warnings. There is then nothing to sum up."""
         first, *others = self.reports.values()
-        return None if others or first._answer else replace(first, warnings=self.warnings)
+        return None if others or first._answer else replace(first, warnings=self._warned)
 
     @cached_property
     def _sentences(self) -> list[str]:
@@ -112,8 +117,8 @@ class ScenarioReport(BaseReport):
             sentences = [first, *map(Aside, others)]
         comparisons = [each.comparison for each in reports.values()]
         failed = list(dict.fromkeys(label for each in reports.values() for label in each.failed))
-        caveats = [line for each in reports.values() for line in each.caveats]
-        sentences += reservations(comparisons, failed, caveats, self.warnings)
+        caveats = [line for each in reports.values() for line in each._with_topics(each.caveats)]
+        sentences += reservations(comparisons, failed, caveats, self._warned)
         if any(data_findings(each.groups) for each in comparisons):
             sentences.append(DATA_WARNINGS)
         return sentences
@@ -249,7 +254,7 @@ class ScenarioReport(BaseReport):
         if has_equal_costs(self._outcomes):
             figures.pop("cost", None)
         title = self._title or "study"
-        return cases_page(groups, title, self._opening, self.warnings, figures, self._all_blocks, self.notes)
+        return cases_page(groups, title, self._opening, self._warned, figures, self._all_blocks, self.notes)
 
 
 def study_figure(report: Report | ScenarioReport, options: Mapping[str, Any]) -> dict[str, Any]:

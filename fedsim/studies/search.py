@@ -22,6 +22,7 @@ from typing import Any
 
 from fedsim.configuration.constructors import takes_fractions
 from fedsim.core.errors import ConfigError
+from fedsim.core.warning_kinds import WithTopics
 from fedsim.report.computed.choice import (
     Candidate,
     Choice,
@@ -123,7 +124,7 @@ class Search:
         candidates = [each.result or Candidate(each.values, []) for each in self.trials]
         grids = [[each.values for each in grid.trials] for grid in self.grids]
         return replace(
-            choose(self.method.name, candidates, criterion, warn, self._edge_remedy, grids),
+            choose(self.method.name, candidates, criterion, WithTopics(warn), self._edge_remedy, grids),
             added=[each.values for each in self.trials if each.is_added],
             pruned=[each.values for each in self.trials if each.is_pruned],
             at_pause={values_text(each.values): each.at_pause.runs for each in self.trials if each.at_pause},

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
-from support.written_runs import made_up_run
+import yaml
+from support.written_runs import made_up_run, write_run
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.warning_kinds import AT_EDGE, Warned, about, by_kind, with_case_names
 from fedsim.report import make_report
+from fedsim.report.computed.baselines import find_baselines
+from fedsim.report.computed.choice import Candidate, Criterion, choose
+from fedsim.report.making import report_of_cases
+from fedsim.runs import load_all
+from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.groups import as_groups, group, prefer_evaluated
 from fedsim.runs.grouping.study_record import STUDY_RECORD, StudyRecord
 
 EDGE = "A, IID: the best local.lr=0.1 is at the edge of the grid; add a larger value"
@@ -50,6 +58,41 @@ def test_python_prints_each_kind_once_but_gives_a_function_all(capsys):
     assert line == f"fedsim: {report.warnings[0]} (3 such warnings in report.warnings)"
     make_report(groups, warn=received.append)
     assert (received, capsys.readouterr().err) == (report.warnings, "")
+
+
+@pytest.mark.parametrize("scenarios", [[""], ["IID"], ["IID", "Skewed"]])
+def test_the_texts_of_a_report_are_plain_but_keep_their_kinds(scenarios):
+    groups = {label: [made_up_run(accuracy=[0.1, 0.1], loss=[1.0, 1e9])] for label in "AB"}
+    groups["C"] = [made_up_run(accuracy=[0.1, 0.5], loss=[1.0, 0.5])]
+    cases = [Case(each, groups=groups, limitations=[f"Only {each}"]) for each in scenarios]
+    report = report_of_cases(cases, caveats=[Warned("the clients differ (1, 2)", "the clients differ")])
+    for each in (report, *getattr(report, "reports", {}).values()):
+        tables = [[table.heading, *table.notes, *map(list, table.rows)] for table in each.tables_with_warnings]
+        texts = [each.warnings, each.verdict, each.limitations, each.remarks, getattr(each, "caveats", ()), tables]
+        yaml.safe_dump([*map(list, texts), each.frame["warnings"].tolist()])
+        assert "However, the clients differ." in " ".join(each.verdict)
+        assert "(2 such warnings)" in replace(each, title="New").text("markdown")
+        assert "(2 such warnings)" in each.table().text("markdown")
+        assert "such warnings" not in replace(each, warnings=each.warnings[:1]).text("markdown")
+
+
+def test_a_function_of_the_user_gets_plain_texts(tmp_path):
+    for seed in (0, 1):
+        write_run(tmp_path / str(seed), seed=seed, manifest={"versions": {"torch": str(seed)}})
+    groups = {"A": [made_up_run(accuracy=[0.5])], "B": [made_up_run(seed=1, loss=[0.5])]}
+    tried = [Candidate({"local.lr": each}, [made_up_run(accuracy=[each])]) for each in (0.1, 0.2)]
+    calls = [
+        lambda warn: make_report(tmp_path, warn=warn),
+        lambda warn: as_groups(tmp_path, warn),
+        lambda warn: group(load_all([tmp_path]), warn),
+        lambda warn: prefer_evaluated(groups, warn, "accuracy"),
+        lambda warn: find_baselines(groups, "A", warn),
+        lambda warn: warn(*choose("A", tried, Criterion("accuracy", True), warn).edge_warnings),
+    ]
+    for call in calls:
+        received = []
+        call(received.append)
+        assert set(map(type, received)) == {str}
 
 
 def test_an_error_follows_the_warnings_that_may_explain_it(tmp_path, capsys):

@@ -18,7 +18,7 @@ from fedsim.data.encoding import Encoding
 from fedsim.data.findings import MisfitError
 from fedsim.data.labels import ClientNames, number_clients
 from fedsim.data.limits import check_fits
-from fedsim.data.summary import UnlabelledRows, counted, listed, shown
+from fedsim.data.summary import UNLABELLED, counted, listed, shown
 from fedsim.data.tables.features import warn_of_spellings
 from fedsim.data.tables.numbers import GAPS, is_number
 from fedsim.data.tables.settings import ColumnRoles, as_list
@@ -57,7 +57,7 @@ def keep_labelled_rows(table: Table, names: Sequence[Any], roles: ColumnRoles, t
     if not is_gap.any():
         return
     rows = counted(int(is_gap.sum()), "row")
-    table.notes.append(UnlabelledRows(f"left out: {rows} without a label, first {table.place(is_gap)}"))
+    table.notes.append(f"left out: {rows} {UNLABELLED} {table.place(is_gap)}")
     table.keep(~is_gap)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import about
+from fedsim.core.warning_kinds import about, with_plain_texts
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.groups import Groups, distinctions
 from fedsim.runs.grouping.labels import own_mark, present_label
@@ -34,6 +34,7 @@ def find_baselines(groups: Groups, name: str, warn: Warn = print_warning) -> dic
     Raises:
         ConfigError: if no group has this name, or a group would have several baselines.
     """
+    warn = with_plain_texts(warn)
     matches = _matching_baselines(groups, name, warn)
     others = [label for label in groups if matches.get(label) != label]  # groups that are no baseline
     baseline_of = {label: matches[label] for label in others if label in matches}

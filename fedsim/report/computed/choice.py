@@ -18,7 +18,7 @@ from fedsim.core.directions import TRAIN_SET
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.core.warning_kinds import AT_EDGE, Warned, about
+from fedsim.core.warning_kinds import AT_EDGE, Warned, about, with_plain_texts
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.report.computed.targets import Target, choose_target, first_reaching
@@ -315,6 +315,7 @@ def choose(
         grids: the values of the candidates of each grid, whose edges count; default: all are of one grid.
     """
     criterion = criterion.for_candidates(candidates)
+    warn = with_plain_texts(warn)
     if failed := [values_text(each.values) for each in candidates if each.failed]:
         line = f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}"
         warn(Warned(line, "failed tuning runs"))
@@ -334,7 +335,7 @@ def choose(
             value = best.values[key]
             place = f"{label}: the best {key}={value}"
             line = Warned(f"{place} is {AT_EDGE}; {edge_remedy(key, value, side)}", AT_EDGE, place)
-            edge_warnings.append(line)
+            edge_warnings.append(str(line))
             warn(line)
     return Choice(candidates, criterion, best, tuple(edge_warnings))
 

@@ -25,7 +25,7 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import about
+from fedsim.core.warning_kinds import about, with_plain_texts
 from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
 from fedsim.runs.grouping.evidence import Evidence, differing, without_copies, without_outputs
 from fedsim.runs.grouping.folds import run_key
@@ -106,6 +106,7 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
     Raises:
         ConfigError: if a directory does not exist, or there is no run.
     """
+    warn = with_plain_texts(warn)
 
     def load(given: Source | Iterable[Source]) -> list[Run]:
         sources = _as_list(given)
@@ -155,7 +156,7 @@ def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run
         warn: receives a line about each run that is left out, and about runs with different versions, code or
             processors, because the same seed may lead to different results then.
     """
-    runs = list(runs)
+    runs, warn = list(runs), with_plain_texts(warn)
     compared = settings_and_evidence(runs)
     by_key = _without_repetitions(runs, _group_keys(runs, compared, warn), warn)
     groups = _labelled(list(by_key.values()), compared)
@@ -304,7 +305,7 @@ def prefer_evaluated(groups: Groups, warn: Warn = print_warning, metric: str | N
         return dict(groups)
     for label in groups.keys() - with_values.keys():
         reason = "was never evaluated" if metric is None else f"has no {metric}"
-        warn(about(f"group {label}", f"{reason}, so it is not in the figure"))
+        with_plain_texts(warn)(about(f"group {label}", f"{reason}, so it is not in the figure"))
     return with_values
 
 

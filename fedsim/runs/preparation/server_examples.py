@@ -15,7 +15,7 @@ from fedsim.core.special_cases import GPU_ROUNDING
 from fedsim.data.examples import Examples
 from fedsim.data.files import TableFile
 from fedsim.data.hashing import content_sha256
-from fedsim.data.summary import UnlabelledRows
+from fedsim.data.summary import UNLABELLED
 from fedsim.data.tables.folders import find_files
 from fedsim.problems.architectures import each_model
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
@@ -74,7 +74,7 @@ def _read(problem: Supervised, path: str) -> tuple[ExampleSet, str]:
         inputs = _unlabelled(problem, path, why)
         return example_set(inputs, like.y[:1].expand(len(inputs), *like.y.shape[1:])), why
     for note in data.notes:
-        if isinstance(note, UnlabelledRows):
+        if UNLABELLED in note:
             warn_once(f"problem.server_examples={path}: {note}; to use all rows, remove the column of labels")
     data = problem.model.adapt(data) if hasattr(problem.model, "tokenized") else data
     data, dtype = evaluator_of(problem).label_fit.scaled(data), problem.layout.dtype
