@@ -109,8 +109,8 @@ class ScenarioReport(BaseReport):
             return self._only._sentences
         reports = self._shown_reports
         sentences = cases_verdict(self._decided)
-        by_site = {label: each._answer.results for label, each in reports.items() if each._answer}
-        if answers := {label: each.mean_gain(each.methods[0]).answer for label, each in by_site.items()}:
+        by_site = [(case, site.results) for case in self.cases if (site := self.reports[case.label]._answer)]
+        if answers := [(case, each.mean_gain(each.methods[0]).answer) for case, each in by_site]:
             sentences.insert(0, sites_verdict(answers, len(reports)))
         if not sentences:  # with one method, the varied setting is the question
             first, *others = ablation_verdict(self._ablations) or ["No case has two methods to compare."]

@@ -69,7 +69,7 @@ def test_the_verdict_of_scenarios_says_who_leads_where(groups):
     cases = [Case(name, groups={"X": groups[x], "Y": groups[y]}) for name, (x, y) in pairs.items()]
     assert report_of_cases(cases).verdict == [
         "Only 1 of 2 cases has a significant winner in mean accuracy over the last fifth of the run (3 seeds): X wins "
-        "with IID. Elsewhere Y is ahead with Skewed, but the lead is not significant.",
+        "in IID. Elsewhere Y is ahead in Skewed, but the lead is not significant.",
         "Across the cases, the runner-up is between 10.00 and 10.7 points behind.",
         "Run a new study with at least 5 seeds.",
     ]
@@ -122,13 +122,13 @@ def test_places_marks_and_the_verdict_name_the_same_rivals(tmp_path):
         "Wild": [0.55, 0.2, 0.3],
     }
     report = make_report({label: _runs(tmp_path / label, each) for label, each in ends.items()}, baseline="Steady")
-    assert [row[1] for row in report.overview.rows] == ["best", "not significant", "worse", "too noisy"]
+    assert [row[1] for row in report.overview.rows] == ["best", "not significant", "worse", "behind"]
     assert "its lead over Close is not significant. The runner-up, Close," in _verdict(report)
-    assert "Wild is far behind, but too noisy for the test" in _verdict(report)
+    assert "Wild is behind, but not significantly." in _verdict(report)
     assert re.search(r"place vs\. A .* p vs\. Steady ", report._markdown())
     latex = report._paper_latex()
     assert re.findall(r"(\w+) & \\underline", latex) == ["Close"]
-    assert "too noisy for the test: Wild." in latex
+    assert "Behind, but not significantly: Wild." in latex
     (ax,) = ratio_figure(report._outcomes).axes
     assert [tick.get_text() for tick in ax.get_yticklabels() if tick.get_style() == "italic"] == ["Close"]
     assert {len(text.get_text().partition(".")[2]) for text in ax.texts if text.get_text() != "0"} == {1}
@@ -186,4 +186,4 @@ def test_the_table_of_cases_has_the_measure_that_decides_each(groups):
     (table,) = report._opening.tables
     time = stats.gmean(10 / np.array(ENDS["A"]))
     assert [cell.split()[0] for cell in table.rows[0]] == ["A", f"*{time:.1f}", "*92.0"]
-    assert re.search(r"needs 1\.12 times as long with Easy, and is 10\.00 points behind with Hard", _verdict(report))
+    assert re.search(r"needs 1\.12 times as long in Easy, and is 10\.00 points behind in Hard", _verdict(report))

@@ -91,7 +91,10 @@ def test_the_numbers_are_those_of_the_run_files(groups):
         r"No winner .* A is ahead in time .*, but its lead over B is not significant\.", report.verdict[0]
     )
     assert report.verdict[1].startswith(f"The runner-up, B, needs {ratio:.2f} times as long")
-    assert report.verdict[2] == "No difference was found between A and B, but one within the interval may exist."
+    assert report.verdict[2].startswith(f"The baseline C needs {stats.gmean(times['C'] / times['A']):.2f} times as")
+    assert (
+        report.verdict[3] == f"A has a mean accuracy of {100 * late['A'].mean():.1f} % over the last fifth of the run."
+    )
 
 
 @pytest.mark.parametrize(
@@ -99,7 +102,12 @@ def test_the_numbers_are_those_of_the_run_files(groups):
     [
         ("ACD", 5, {"baseline": "D"}, r"^A is significantly the best of 3 .*\)\. The baseline D needs more than"),
         ("AC", 1, {}, r"^No winner .* no difference could be tested\. .* C, needs 3\.10 times .* at least 5 seeds"),
-        ("ABC", 2, {}, r"2 seeds\), but its lead over B is not significant\. .* C is far behind, but too noisy"),
+        (
+            "ABC",
+            2,
+            {},
+            r"2 seeds\), but its lead over B is not significant\. .* C is behind, but not significantly after",
+        ),
         ("A", 5, {}, "^A is the only method"),
         ("AC", 5, {"target": 0.99}, "^A is sig.* in mean accuracy over .*; no method reaches 99 % validation accuracy"),
         ("AC", 5, {"target": 1, "metric": "loss"}, "; the initial model already reaches loss <= 1"),
@@ -126,7 +134,9 @@ def test_other_seeds_are_not_paired(groups, runs):
 def test_a_diverged_method_does_not_compete_by_its_metric(groups, runs):
     wild = runs([1, 2], columns={"loss": np.where(SECONDS < 50, 1, 1e9)})
     text = verdict(only(groups, "AC") | {"Wild": wild}, target=0.999)
-    assert re.search("A is significantly the better of 2 methods in mean accuracy .* Wild has diverged", text)
+    assert re.search(
+        "A is significantly the better of 2 ranked methods in mean accuracy .* beats C .* Wild has diverged", text
+    )
     assert verdict({"Wild": wild}, target=0.999) == "Nothing is ranked, because Wild has diverged."
 
 
@@ -213,9 +223,9 @@ def test_needed_seeds_are_rounded_up_to_coarser_steps():
 def test_a_noisy_method_behind_a_beaten_one_is_not_marked_but_named(runs):
     times = {"A": [10, 13, 21, 8, 16], "steady": [13, 17, 27, 10, 21], "noisy": [5, 60, 15, 40, 30]}
     report = make_report({label: runs(each) for label, each in times.items()}, target=0.5)
-    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", "worse"], ["noisy", "too noisy"]]
+    assert [row[:2] for row in report.overview.rows] == [["A", "best"], ["steady", "worse"], ["noisy", "behind"]]
     assert report.verdict[0].startswith("No winner is established: A is ahead")
-    assert report.verdict[2].startswith("noisy is behind, but too noisy for the test")
+    assert report.verdict[2] == "noisy is behind, but not significantly."
     assert report.rankings["time"].first == ["A", "noisy"]
 
 

@@ -65,16 +65,19 @@ def ratio_interval(ours, theirs):
 
 def test_a_clear_winner_is_compared_with_the_runner_up_and_with_the_baseline():
     p = stats.ttest_rel(np.log(A), np.log(TWICE)).pvalue
+    low, high = np.exp(stats.ttest_rel(np.log(TENFOLD), np.log(A)).confidence_interval())
     assert sentences(by_time(C=TENFOLD, A=A, B=TWICE), baselines={"A": "C"}) == [
         "A is significantly the best of 3 methods in time to accuracy >= 0.5: 20.0 s (3 seeds).",
         f"It beats each of the others (p = {p:.3f}, allowing for the choice of the winner).",
         f"The runner-up, B, needs 2.00 times as long (95 % confidence interval {ratio_interval(TWICE, A)}).",
-        "The baseline C needs 10.0 times as long.",
+        "The baseline C needs 10.0 times as long, which is significant "
+        f"(95 % confidence interval {low:.2f} to {high:.1f}).",
     ]
-    assert len(sentences(by_time(C=TENFOLD, A=A, B=TWICE), baselines={"A": "B"})) == 3
+    (margin,) = sentences(by_time(C=TENFOLD, A=A, B=TWICE), baselines={"A": "B"})[2:]
+    assert margin.startswith("The runner-up, the baseline B, needs 2.00 times as long, which is significant (95 %")
     assert sentences(by_time(A=A, B=TWICE), percent=True)[:2] == [
         "A is significantly the better of 2 methods in time to 50 % accuracy: 20.0 s (3 seeds).",
-        f"It beats the other one with p = {p:.3f}.",
+        f"It beats B with p = {p:.3f}.",
     ]
 
 
@@ -82,14 +85,15 @@ def test_a_metric_has_a_difference_or_points_and_a_distance_a_factor():
     ranking, automatic = by_accuracy(C=POOR - 0.2, B=POOR, A=GOOD), replace(HALF, is_automatic=True)
     low, high = stats.ttest_rel(GOOD, POOR).confidence_interval()
     about = {"target": automatic, "others": {"time": by_time(A=A)}, "baselines": {"A": "C"}}
-    first, _, margin = sentences(ranking, "late", **about)
+    first, _, margin, baseline = sentences(ranking, "late", **about)
+    assert baseline.startswith(f"The baseline C is {np.mean(GOOD - POOR) + 0.2:.3f} behind, which is significant")
     assert first.endswith("in mean accuracy over the last fifth of the run: 0.810 (3 seeds).")
     assert margin == f"The runner-up, B, is 0.200 behind (95 % confidence interval {low:.3f} to {high:.3f})."
-    first, _, margin = sentences(ranking, "late", True, **about)
+    first, _, margin, _ = sentences(ranking, "late", True, **about)
     assert "81.0 % (3 seeds)" in first
     assert f"is 20.0 points behind (95 % confidence interval {100 * low:.1f} to {100 * high:.1f})" in margin
     by_distance = Ranking(samples({"A": A, "B": TWICE, "C": TENFOLD}), "late distance", relative=True)
-    assert sentences(by_distance, "late", **about)[2:] == [
+    assert sentences(by_distance, "late", **about)[2:3] == [
         f"The runner-up, B, is behind by a factor of 2.00 (95 % confidence interval {ratio_interval(TWICE, A)})."
     ]
 
@@ -142,10 +146,13 @@ def test_traffic_is_given_in_megabytes():
         ({"A": A}, ["A is the only method to rank, with 20.0 s as its time"]),
         ({"A": [5], "B": [5], "C": [6]}, ["A and B have the same time", "C, needs 1.20 times", "at least 5 seeds"]),
         ({"A": [5, 5], "B": [10, 10]}, ["could be tested", "B, needs 2.00 times as long.", "at least 5 seeds"]),
-        ({"A": A, "B": A}, ["A and B have the same time", "1.00 to 1.00", "No difference was found between A and B."]),
+        (
+            {"A": A, "B": A},
+            ["A and B have the same time", "No seed shows a difference in time to the target between A"],
+        ),
         (
             {"A": A, "B": A, "C": [9, 25, 50], "D": TENFOLD},
-            ["their lead over C is not significant.", "The runner-up, C,", "B, which needs 1.00 times as long (95 %"],
+            ["their lead over C is not significant.", "The next method, C,", "No seed shows"],
         ),
         ({"A": A, "B": [9, 20, 50]}, ["its lead over B is not significant.", "(95 % confidence", "at least 5 seeds"]),
         ({"A": A, "B": [None, None, None, 200, 201]}, ["(2 to 3 seeds)", "p = ", "; the seeds are not paired)"]),
@@ -157,8 +164,7 @@ def test_traffic_is_given_in_megabytes():
             {"A": [10, 20, MISS], "B": [MISS] * 3},
             [
                 "(more than 46.4 s, 3 seeds)",
-                "B, never reaches the target, which A reaches with 2 of 3 seeds.",
-                "B is far behind, but too noisy",
+                "B, never reaches the target, which A reaches with 2 of 3 seeds; the gap is not significant.",
                 "at least 5 seeds",
             ],
         ),
@@ -169,7 +175,7 @@ def test_traffic_is_given_in_megabytes():
         ),
         (
             {"A": [1, MISS, MISS], "B": [None, MISS, MISS, 400]},
-            ["A is ahead", "B, also misses the target, which A reaches with 1 of 3 seeds", "Too many"],
+            ["A is ahead", "B, reaches the target with 1 of 3 seeds, and A with 1 of 3 seeds", "Too many"],
         ),
         (
             {"A": A, "B": [125, 250, MISS]},
@@ -186,8 +192,16 @@ def test_ties_misses_and_few_seeds_are_put_as_they_are(numbers, expected):
 def test_only_a_lead_that_the_correction_has_undone_is_said_to_be_so():
     near, far = A * np.exp(0.3 + NOISE / 10), A * np.exp(0.6 + NOISE)
     assert 0.05 / 3 < stats.ttest_rel(np.log(near), np.log(A)).pvalue < 0.05
-    assert sentences(by_time(A=A, B=near, C=far))[1].endswith("; not corrected for multiple comparisons).")
+    assert "not significant after the correction for multiple" in sentences(by_time(A=A, B=near, C=far))[1]
     assert "correct" not in sentences(by_time(A=A, C=far))[1]
+
+
+def test_a_gap_that_only_the_spacing_of_evaluations_undoes_is_not_put_down_to_the_correction():
+    values = {label: dict.fromkeys("012", Value(time, step=4)) for label, time in (("A", 8), ("B", 12))}
+    assert sentences(Ranking(values, "time to target", relative=True))[1] == (
+        "The runner-up, B, needs 1.50 times as long (the gap is the same with all seeds, and may come from the spacing "
+        "of evaluations)."
+    )
 
 
 @pytest.mark.parametrize(("seeds", "effect"), [(4, 0.6), (5, 0.6), (5, 0.05), (8, 0.2)])
@@ -198,9 +212,20 @@ def test_seeds_are_estimated_from_five_on_and_never_in_hundreds(seeds, effect):
     if seeds < 5:
         assert outlook == "Run a new study with at least 5 seeds."
     elif needed > 100:
-        assert outlook == "No difference was found between A and B, but one within the interval may exist."
+        assert outlook == "Judging by these runs, even 100 seeds would not separate A and B in time to the target."
     else:
-        assert outlook == f"Run a new study with about {5 * math.ceil(needed / 5)} seeds to separate A from B."
+        advised = 5 * math.ceil(needed / 5)
+        assert outlook == f"Run a new study with about {advised} seeds to separate A and B in time to the target."
+
+
+def test_seeds_are_advised_for_the_runner_up_and_not_for_a_negligible_gap():
+    times, noise = np.arange(10.0, 15), stats.zscore(np.arange(5), ddof=1)
+    ranking = by_time(A=times, B=times * np.exp((0.8 + noise) / 10), C=times * np.exp(0.3 + noise))
+    assert sentences(ranking)[-1].endswith("A and B in time to the target; a win over all methods may need more.")
+    ends = times / 20
+    small, large = (sentences(by_accuracy(A=ends, B=ends - (0.8 + noise) * gap), "late")[-1] for gap in (4e-4, 4e-3))
+    assert small == "The gap in mean accuracy between A and B is too small to be worth more seeds."
+    assert large.startswith("Run a new study with about")
 
 
 def test_methods_that_have_gone_wrong_are_named_but_references_are_not():
@@ -295,7 +320,12 @@ def test_an_unfinished_value_is_left_out_and_a_diverged_one_only_of_the_metric()
     assert [each.measure for each in ablations(row[::2])] == ["time"]
 
 
-def test_a_baseline_that_only_seems_faster_by_giving_up_gets_no_sentence():
+@pytest.mark.parametrize(
+    ("reached", "words"), [("", "never reaches the target"), ("2", "reaches the target with 1 of")]
+)
+def test_a_baseline_that_only_seems_faster_by_giving_up_gets_no_ratio(reached, words):
     ranking = by_time(A=A, B=TWICE, C=TENFOLD)
-    ranking.samples["Quitter"] = {seed: Value(1 + int(seed), missed=True) for seed in "012"}
-    assert not [each for each in sentences(ranking, baselines={"A": "Quitter"}) if "baseline" in each]
+    ranking.samples["Quitter"] = {seed: Value(1 + int(seed), missed=seed != reached) for seed in "012"}
+    (sentence,) = [each for each in sentences(ranking, baselines={"A": "Quitter"}) if "baseline" in each]
+    assert words in sentence
+    assert "times" not in sentence

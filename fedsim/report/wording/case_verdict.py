@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.computed.outcome import Outcome
-from fedsim.report.wording.overview import LAST_FIFTH, goal_text, metric_words
-from fedsim.report.wording.sentences import _count, _name, _names
-from fedsim.report.wording.verdict import MORE_SEEDS, Gap, gap_of, runner_up, seeds_text
+from fedsim.report.wording.gaps import Gap, baseline_text, gap_of, runner_up, trailing_baseline
+from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
+from fedsim.report.wording.overview import LAST_FIFTH, goal_text, metric_name, metric_words
+from fedsim.report.wording.sentences import _count, _name, _names, _opening, named_or_counted
+from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, seeds_text
+from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.paired import FEWEST_SEEDS, Estimate
 from fedsim.runs.grouping.ranking import Ranking
 
@@ -18,13 +21,16 @@ __all__: list[str] = []
 
 _MISS = Gap(Estimate(0, 0, 0), "misses the target", "", "")
 
+Behind = Sequence[tuple[Outcome, str]]
+"""Some cases, each with the label of a method that is behind its leader."""
 
-def sites_verdict(answers: Mapping[str, str], cases: int) -> str:
-    """Return in which of so many ``cases`` the average site gains or loses, given its answer by the case's label."""
+
+def sites_verdict(answers: Sequence[tuple[Case, str]], cases: int) -> str:
+    """Return in which of so many ``cases`` the average site gains or loses, given some cases with their answers."""
     parts = []
     for verb in ("gains", "loses"):
-        if labels := [label for label, answer in answers.items() if answer == verb]:
-            parts.append(f"{verb} significantly {_where(labels, cases)}")
+        if own := [case for case, answer in answers if answer == verb]:
+            parts.append(f"{verb} significantly {_where(own, cases)}")
     found = ", and ".join(parts) or "neither gains nor loses significantly in any case"
     return f"Compared with training alone, the average site {found}."
 
@@ -38,16 +44,15 @@ def cases_verdict(outcomes: Sequence[Outcome]) -> list[str]:
     won = [each for each in outcomes if len(_ranking(each).first) == 1]
     still_open = [each for each in outcomes if len(_ranking(each).first) > 1]
     about = f"in {_measures(outcomes)} ({seeds_text(rankings)})"
-    leaders = _leaders(still_open, count, "is ahead")
     if not still_open:
         sentences = [f"Every case has a significant winner {about}: {_leaders(won, count, 'wins')}."]
     elif won:
         cases = f"Only {len(won)} of {count} cases {'have' if won[1:] else 'has'}"
-        elsewhere = f"Elsewhere {leaders}, but {_why_open(still_open)}."
+        elsewhere = f"Elsewhere {_open_cases(still_open, count)}."
         sentences = [f"{cases} a significant winner {about}: {_leaders(won, count, 'wins')}. {elsewhere}"]
     else:
-        sentences = [f"No case has an established winner {about}: {leaders}, but {_why_open(still_open)}."]
-    sentences.append(_gaps(outcomes))
+        sentences = [f"No case has an established winner {about}: {_open_cases(still_open, count)}."]
+    sentences += [*_gap_sentences(outcomes), _best_by_metric(outcomes)]
     if any(len(sample) < FEWEST_SEEDS for each in still_open for sample in _ranking(each).samples.values()):
         sentences.append(MORE_SEEDS)
     return sentences
@@ -67,25 +72,39 @@ def _measures(outcomes: Sequence[Outcome]) -> str:
     return " or ".join(dict.fromkeys(texts))
 
 
-def _where(labels: Sequence[str], cases: int) -> str:
-    if len(labels) == cases > 1:
+def _where(found: Sequence[Case], cases: int) -> str:
+    """Return ``in`` some scenarios, or ``with`` some values of the varied setting."""
+    if len(found) == cases > 1:
         return "in both cases" if cases == 2 else f"in all {cases} cases"
-    names = _names(labels)
-    return f"with {names}" if len(names) <= 40 else f"in {_count(len(labels), 'case')}"
+    names = _names([each.shown_label for each in found])
+    if len(names) > 40:
+        return f"in {_count(len(found), 'case')}"
+    return f"in {names}" if found[0].scenario else f"with {names}"
 
 
 def _leaders(outcomes: Sequence[Outcome], cases: int, verb: str) -> str:
     """Return which methods lead in which of so many ``cases``, the most frequent first."""
     leads = defaultdict(list)
     for each in outcomes:
-        best = _ranking(each).best
-        leads[_name(best[0]) if len(best) == 1 else "no single method"].append(each.case.shown_label)
+        leads[_name(_ranking(each).order[0])].append(each.case)
     texts: list[str] = []
-    for name, labels in sorted(leads.items(), key=lambda each: -len(each[1])):
+    for name, own in sorted(leads.items(), key=lambda each: -len(each[1])):
         if len("".join(texts)) > 80:
             return f"{', '.join(texts)}, among others"
-        texts.append(f"{name} {_where(labels, cases)}" if texts else f"{name} {verb} {_where(labels, cases)}")
+        texts.append(f"{name} {_where(own, cases)}" if texts else f"{name} {verb} {_where(own, cases)}")
     return ", ".join(texts)
+
+
+def _open_cases(outcomes: Sequence[Outcome], cases: int) -> str:
+    """Return who is ahead in the cases without a winner, and where the best methods are equal."""
+    parts = []
+    if ahead := [each for each in outcomes if len(_ranking(each).best) == 1]:
+        parts.append(f"{_leaders(ahead, cases, 'is ahead')}, but {_why_open(ahead)}")
+    if equal := [each for each in outcomes if len(_ranking(each).best) > 1]:
+        names, *others = {named_or_counted(sorted(_ranking(each).best)) for each in equal}
+        where = _where([each.case for each in equal], cases)
+        parts.append(f"{'the best methods' if others else names} have the same mean {where}")
+    return "; ".join(parts)
 
 
 def _why_open(outcomes: Sequence[Outcome]) -> str:
@@ -96,20 +115,73 @@ def _why_open(outcomes: Sequence[Outcome]) -> str:
     return "the lead over at least one method is not significant"
 
 
-def _gaps(outcomes: Sequence[Outcome]) -> str:
-    """Return the smallest and the largest gap to the runner-up. Each unit has its own, with the cases that have it."""
-    seconds = [runner_up(_ranking(each)) for each in outcomes]
-    by_form: dict[str, dict[str, Gap]] = defaultdict(dict)
-    for each, second in zip(outcomes, seconds, strict=True):
-        gap = gap_of(_ranking(each), second, str(each.measure), each.in_per_cent) or _MISS
-        by_form[gap.form][each.case.shown_label] = gap
+def _gap_sentences(outcomes: Sequence[Outcome]) -> list[Aside]:
+    """Return the gaps to the runner-up and to the baseline. After an exact tie, there is no runner-up."""
+    seconds, baselines, sentences = [], [], []
+    for each in outcomes:
+        if len(_ranking(each).best) == 1 and (second := runner_up(_ranking(each))):
+            seconds.append((each, second))
+        if baseline := trailing_baseline(each.comparison, _ranking(each)):
+            baselines.append((each, baseline))
+    is_one = [(each.case, label) for each, label in seconds] == [(each.case, label) for each, label in baselines]
+    if seconds and not is_one:
+        subject = "Across the cases, the runner-up" if len(seconds) == len(outcomes) else "The runner-up"
+        if name := _only_name(seconds):
+            subject += f", {name},"
+        sentences.append(Aside(f"{subject} {_gaps(seconds, len(outcomes))}.", RIVALS))
+    if baselines:
+        subject = baseline_text(_only_name(baselines))
+        if is_one:
+            subject = f"the runner-up, {subject},"
+        text = f"{_opening(subject)} {_gaps(baselines, len(outcomes))}"
+        sentences.append(Aside(f"{text}; this {_significance(baselines, len(outcomes))}.", ANSWER))
+    return sentences
+
+
+def _only_name(behind: Behind) -> str:
+    label, *others = {label for _, label in behind}
+    return "" if others else _name(label)
+
+
+def _significance(behind: Behind, cases: int) -> str:
+    beaten = [each.case for each, label in behind if _ranking(each).beats(_ranking(each).order[0], label)]
+    if len(beaten) == len(behind):
+        return "is significant in each case" if behind[1:] else "is significant"
+    if beaten:
+        return f"is significant only {_where(beaten, cases)}"
+    if all(label in _ranking(each).untested for each, label in behind):
+        return "could not be tested"
+    return "is not significant"
+
+
+def _best_by_metric(outcomes: Sequence[Outcome]) -> Aside:
+    """Return where a method is significantly the best by the metric, if it is not the winner by the cost everywhere."""
+    by_cost = [each for each in outcomes if has_late_metric(each.rankings, each.measure)]
+    clear = [each for each in by_cost if len(each.rankings["late"].first) == 1]
+    if all(each.rankings["late"].first == _ranking(each).first for each in clear):
+        return Aside("")
+    clear = [each._replace(measure="late") for each in clear]
+    metric = " or ".join(dict.fromkeys(metric_name(each.comparison.target) for each in clear))
+    leaders = _leaders(clear, len(outcomes), f"has significantly the best {metric}")
+    gaps = _gaps([(each, _ranking(each).order[1]) for each in clear], len(clear), with_interval=False)
+    return Aside(f"{LAST_FIFTH.capitalize()}, {leaders}; the next method {gaps}.", ANSWER, brief=f"{leaders}.")
+
+
+def _gaps(behind: Behind, cases: int, with_interval: bool = True) -> str:
+    """Return the smallest and the largest gap. Each unit has its own, with the cases that have it."""
+    by_form: dict[str, list[tuple[Case, Gap]]] = defaultdict(list)
+    for each, label in behind:
+        gap = gap_of(_ranking(each), label, str(each.measure), each.in_per_cent) or _MISS
+        by_form[gap.form].append((each.case, gap))
     parts = []
-    for form, gaps in by_form.items():
-        least, most = (choose(gaps.values(), key=lambda gap: gap.estimate.value).number for choose in (min, max))
-        if any(each.estimate.bound for each in gaps.values()):  # the largest gap is unknown
+    for form, found in by_form.items():
+        own, gaps = zip(*found, strict=True)
+        least, most = (choose(gaps, key=lambda gap: gap.estimate.value).number for choose in (min, max))
+        if any(each.estimate.bound for each in gaps):  # the largest gap is unknown
             least = most = f"at least {least}" if least[0].isdigit() else least
         parts.append(form.format(least if least == most else f"between {least} and {most}"))
-        if len(by_form) > 1:
-            parts[-1] += f" {_where(list(gaps), len(outcomes))}"
-    subject = f"the runner-up, {_name(seconds[0])}," if len(set(seconds)) == 1 else "the runner-up"
-    return f"Across the cases, {subject} {', and '.join(parts)}."
+        if len(own) < cases:
+            parts[-1] += f" {_where(own, cases)}"
+        if with_interval and len(behind) == 1 and gaps[0].interval:
+            parts[-1] += f" ({gaps[0].interval})"
+    return ", and ".join(parts)

@@ -11,12 +11,11 @@ from fedsim.report.computed.claims import ClaimResult, PlannedComparison
 from fedsim.report.computed.measures import OWN, WORDS
 from fedsim.report.computed.rounding import NONE, difference_texts, number_text
 from fedsim.report.wording.opening import Aside
-from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, mid_sentence
+from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_name
 from fedsim.report.wording.sentences import _QUALIFIERS, _count, _name
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS
 from fedsim.runs.grouping.paired import ALPHA, Estimate
-from fedsim.runs.meanings import readable_name
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
@@ -163,9 +162,7 @@ def _goal(each: PlannedComparison) -> str:
 def _measure(each: PlannedComparison) -> str:
     if each.by in CLAIM_COSTS:
         return f"{WORDS[each.by].word if each.by in WORDS else each.by} to {_goal(each)}"
-    metric = "metric"
-    if target := each.target:
-        metric = mid_sentence(readable_name(target.metric, target.labels), target.metric)
+    metric = metric_name(each.target) if each.target else "metric"
     names = {"late": f"mean {metric} {SIMULATED_FIFTH}", "final": f"final {metric}", OWN: f"{metric} on {OWN_ROWS}"}
     return names[each.by]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from fedsim.core.errors import one_line
 from fedsim.core.warning_kinds import by_kind
@@ -21,7 +21,25 @@ Block = TextTable | Sequence[str]
 
 
 class Aside(str):
-    """A sentence that the verdict leaves to the details if it has no room."""
+    """A sentence that the verdict leaves to the details if it has no room.
+
+    Attributes:
+        priority: sentences with a higher one get their room first.
+        brief: a shorter sentence that may take its place.
+    """
+
+    priority: int
+    brief: str
+
+    def __new__(cls, text: str, priority: int = 0, brief: str = "") -> Self:
+        """Return the sentence."""
+        sentence = super().__new__(cls, text)
+        sentence.priority, sentence.brief = priority, brief or text
+        return sentence
+
+
+ANSWER, RIVALS = 2, 1
+"""The priorities of the sentences on the baseline and on a better metric, and of those on the other rivals."""
 
 
 class Opening(NamedTuple):
@@ -49,13 +67,15 @@ def verdict_lines(text: str, width: int = OVERVIEW_WIDTH) -> list[str]:
 
 
 def within_lines(sentences: Sequence[str]) -> list[str]:
-    """Return the sentences of a verdict, with the first asides that fit. Very long labels may need more lines."""
-    kept = {at for at, each in enumerate(sentences) if each and not isinstance(each, Aside)}
-    for at in (at for at, each in enumerate(sentences) if each):
-        tried = [sentences[each] for each in sorted({*kept, at})]
-        if max(len(tried), len(verdict_lines(" ".join(tried)))) <= VERDICT_LINES:
-            kept.add(at)
-    return [str(sentences[at]) for at in sorted(kept)]
+    """Return the sentences of a verdict, with the asides that fit. Very long labels may need more lines."""
+    kept = {at: each for at, each in enumerate(sentences) if each and not isinstance(each, Aside)}
+    asides = [(at, each) for at, each in enumerate(sentences) if each and isinstance(each, Aside)]
+    for at, aside in sorted(asides, key=lambda each: -each[1].priority):
+        for text in (aside.brief, aside):
+            tried = [each for _, each in sorted({**kept, at: text}.items())]
+            if max(len(tried), len(verdict_lines(" ".join(tried)))) <= VERDICT_LINES:
+                kept[at] = text
+    return [str(kept[at]) for at in sorted(kept)]
 
 
 def counted_warnings(lines: Iterable[str], where: str = "") -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -30,8 +31,11 @@ MISSES = (
     "of 5 seeds reached the target"
 )
 
-UNDECIDED_PLACE, NOISY_PLACE, UNTESTED_PLACE = "not significant", "too noisy", "not tested"
+UNDECIDED_PLACE, BEHIND_PLACE, UNTESTED_PLACE = "not significant", "behind", "not tested"
 """The places of the groups that the best one does not beat: close rivals, others, and those without a test."""
+
+MISSED_PLACE = "misses target"
+"""The place of those others that never reach the target."""
 
 
 VERSUS = " vs. "
@@ -40,9 +44,12 @@ VERSUS = " vs. "
 
 _PLACES = {
     UNDECIDED_PLACE: "the gap to the best may be chance",
-    NOISY_PLACE: "well behind the best, but the results vary too much for the test",
+    BEHIND_PLACE: "no close rival, but not significantly worse than the best",
+    MISSED_PLACE: "never reaches it, but the gap to the best is not significant",
     "worse": "significantly worse than the best",
 }
+
+_RANGE = "(a to b)"
 
 _SHORT_LABEL = 12
 """A longer label would take several lines in the head of a column."""
@@ -67,8 +74,18 @@ def overview_table(
     if measure in COSTS and "late" in ranked:
         columns |= _metric_column(ranked["late"], target, labels, percent)
     legend = _legend(comparison, ranking, measure, places, "p" in map(column_key, columns))
-    table = TextTable(legend, list(columns), [list(row) for row in zip(*columns.values(), strict=True)])
+    rows = [list(row) for row in zip(*columns.values(), strict=True)]
+    if ranking.relative and _RANGE in interval_legend(rows):
+        legend = f"Means with {_RANGE} are geometric. {legend}"
+    table = TextTable(f"{interval_legend(rows)}{legend}".rstrip(), list(columns), rows)
     return _with_caveats(table, comparison, diverged_too=False)
+
+
+def interval_legend(rows: Sequence[Sequence[str]]) -> str:
+    """Return the first sentence of a legend, on the forms of intervals that the rows have; empty if they have none."""
+    cells = " ".join(cell for _, *others in rows for cell in others)
+    forms = [form for form, pattern in (("±", "±"), (_RANGE, r"\(\S+ to \S+\)")) if re.search(pattern, cells)]
+    return f"{' and '.join(forms)}: 95 % confidence interval. " if forms else ""
 
 
 def with_short_heads(table: TextTable, comparison: Comparison) -> TextTable:
@@ -154,7 +171,8 @@ def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
         if len(ranking.order) == 1:
             return "only method"
         kinds = {"best": ranking.best, UNTESTED_PLACE: ranking.untested}
-        kinds |= {UNDECIDED_PLACE: ranking.tied, NOISY_PLACE: ranking.noisy}
+        unbeaten = BEHIND_PLACE if ranking.reached(label) else MISSED_PLACE
+        kinds |= {UNDECIDED_PLACE: ranking.tied, unbeaten: ranking.noisy}
         return next((place for place, labels in kinds.items() if label in labels), "worse")
     if is_reference(runs[0]):
         return "reference"
@@ -163,10 +181,6 @@ def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
 
 def _legend(comparison: Comparison, ranking: Ranking, measure: str, places: Sequence[str], has_tests: bool) -> str:
     target, parts = comparison.target, []
-    if any(len(sample) > 1 for sample in ranking.samples.values()):
-        parts.append("± and (a to b): 95 % confidence interval")
-        if ranking.relative:
-            parts.append("Means with (a to b) are geometric")
     if measure in COSTS and target.is_automatic:
         parts.append("The target was chosen from the data")
     if any(ranking.reached(label) < len(sample) for label, sample in ranking.samples.items()):
@@ -185,6 +199,11 @@ def metric_words(comparison: Comparison) -> str:
     """Return the metric with its examples, for the middle of a sentence."""
     target, runs = comparison.target, [run for runs in comparison.groups.values() for run in runs]
     return mid_sentence(labelled_title(target.metric, runs, target.labels), target.metric)
+
+
+def metric_name(target: Target) -> str:
+    """Return the metric without its examples, for the middle of a sentence."""
+    return mid_sentence(readable_name(target.metric, target.labels), target.metric)
 
 
 def mid_sentence(label: str, metric: str) -> str:

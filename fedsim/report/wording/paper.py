@@ -309,7 +309,9 @@ def unmarked_rivals(outcomes: Sequence[Outcome], rankings: Sequence[Ranking]) ->
     found: dict[str, list[str]] = {}
     for outcome, ranking in zip(outcomes, rankings, strict=True):
         untested = [label for label in ranking.untested if ranking.first and not ranking.mark(label)]
-        kinds = {"behind, but too noisy for the test": ranking.noisy, "not tested": untested}
+        missing = [label for label in ranking.noisy if not ranking.reached(label)]
+        kinds = {"behind, but not significantly": [label for label in ranking.noisy if label not in missing]}
+        kinds |= {"target never reached, but not significantly worse": missing, "not tested": untested}
         kinds["diverged, but not significantly worse"] = ranking.diverged_rivals
         for words, labels in kinds.items():
             if labels:

@@ -30,6 +30,11 @@ def named_or_counted(labels: Sequence[str]) -> str:
     return text if len(text) <= 80 or len(labels) == 1 else _count(len(labels), "method")
 
 
+def _opening(subject: str) -> str:
+    """Return the subject of a sentence with a capital article. A label stays as it is."""
+    return f"T{subject[1:]}" if subject.startswith("the ") else subject
+
+
 def _joined(texts: Sequence[str]) -> str:
     return f"{', '.join(texts[:-1])} and {texts[-1]}" if len(texts) > 1 else texts[0]
 

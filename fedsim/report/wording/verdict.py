@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
 
 from fedsim.core.warning_kinds import AT_EDGE, by_kind
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.measures import COSTS, WORDS
+from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.rounding import rounded
 from fedsim.report.wording.caveats import within_sites
-from fedsim.report.wording.opening import Aside
-from fedsim.report.wording.overview import LAST_FIFTH, estimate_text, estimate_texts, goal_text, metric_words, p_text
-from fedsim.report.wording.sentences import _QUALIFIERS, _count, _joined, _name, named_or_counted
-from fedsim.runs.grouping.groups import prefer_finished
-from fedsim.runs.grouping.paired import FEWEST_SEEDS, Estimate
+from fedsim.report.wording.gaps import (
+    CORRECTED,
+    baseline_text,
+    gap_of,
+    gap_text,
+    runner_up,
+    trailing_baseline,
+    unit_text,
+)
+from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
+from fedsim.report.wording.overview import LAST_FIFTH, estimate_text, goal_text, metric_name, metric_words, p_text
+from fedsim.report.wording.sentences import _QUALIFIERS, _count, _joined, _name, _opening, named_or_counted
+from fedsim.runs.grouping.groups import prefer_finished, without_references
+from fedsim.runs.grouping.paired import FEWEST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.reference import is_reference
 
@@ -26,7 +34,10 @@ MORE_SEEDS = Aside(f"Run a new study with at least {FEWEST_SEEDS} seeds.")
 _TOO_MANY_MISSES = "Too many runs miss the target; lower it, or raise the budget."
 
 MOST_ADVISED = 100
-"""If more seeds would be needed, the verdict says that no difference was found."""
+"""If more seeds would be needed, the verdict says so."""
+
+NEGLIGIBLE = 0.002
+"""The verdict advises no further seeds for a gap below this share of the leader's mean."""
 
 
 def verdict(
@@ -53,9 +64,15 @@ def verdict(
         lead += f"; within sites, the final {metric} of {_name(sentences.best)} is only {within:.3g}"
     if not sentences.others:
         return [f"{lead}."]
+    on_metric = sentences.on_metric(ranked["late"]) if has_late_metric(ranked, measure) else ""
     if len(ranked[measure].first) == 1:
-        return [f"{lead}.", Aside(sentences.test()), sentences.margin(), Aside(sentences.over_baseline())]
-    return [f"{lead}.", sentences.margin(), sentences.doubts(), Aside(sentences.outlook())]
+        return [f"{lead}.", Aside(sentences.test()), *sentences.gaps(), on_metric]
+    return [f"{lead}.", *sentences.gaps(), Aside(sentences.doubts(), RIVALS), on_metric, Aside(sentences.outlook())]
+
+
+def has_late_metric(ranked: Mapping[str, Ranking], measure: str | None) -> bool:
+    """Return whether a cost decides, and the tables also rank several methods by the late metric."""
+    return measure in COSTS and OWN not in ranked and "late" in ranked and len(ranked["late"].order) > 1
 
 
 def reservations(
@@ -87,40 +104,6 @@ def mishaps(comparisons: Sequence[Comparison], failed: Sequence[str]) -> str:
     return "; ".join(clauses) + "." if clauses else ""
 
 
-class Gap(NamedTuple):
-    """By how much a method is behind the best one."""
-
-    estimate: Estimate
-    form: str
-    """The words with a place for the number, such as ``is {} points behind``."""
-    number: str
-    interval: str
-    """Its two ends; empty without an interval."""
-
-
-def gap_of(ranking: Ranking, other: str, measure: str, percent: bool) -> Gap | None:
-    """Return the gap of a method to the best one; None if misses of the target leave nothing to compare."""
-    best, in_points = ranking.order[0], percent and measure not in COSTS
-    # In this order, a lead is positive, or a ratio above 1.
-    estimate = (ranking.pair(best, other) if ranking.larger_is_better else ranking.pair(other, best)).estimate
-    if not ranking.reached(other) or math.isnan(estimate.value):
-        return None
-    value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, estimate, in_points))
-    if not ranking.relative:
-        form = f"is {{}}{' points' if in_points else _unit(ranking)} behind"
-    elif measure in COSTS:
-        form = f"needs {{}} times {WORDS[measure].multiple}"
-    else:
-        form = "is behind by a factor of {}"
-    interval = "" if estimate.bound or math.isnan(estimate.low) else f"{low} to {high}"
-    return Gap(estimate, form, _QUALIFIERS[estimate.bound] + value, interval)
-
-
-def runner_up(ranking: Ranking) -> str:
-    """Return the method after those with the best mean, or else the second of these."""
-    return next((label for label in ranking.order[1:] if label not in ranking.best), ranking.order[1])
-
-
 def seeds_text(rankings: Iterable[Ranking]) -> str:
     """Return the number of seeds of the ranked methods, such as ``3 seeds`` or ``2 to 3 seeds``."""
     counts = [len(each.samples[label]) for each in rankings for label in each.order]
@@ -132,6 +115,7 @@ class _Sentences:
         self.comparison, self.ranking, self.measure, self.percent = comparison, ranking, measure, percent
         self.best, *self.others = ranking.order
         self.goal = goal_text(comparison.target, percent)
+        self.second, self.baseline = runner_up(ranking), trailing_baseline(comparison, ranking)
 
     def lead(self) -> str:
         """Return whether a winner is established, which method is ahead, and its close rivals; without a full stop."""
@@ -139,11 +123,13 @@ class _Sentences:
         criterion = f"mean {metric_words(self.comparison)} {LAST_FIFTH}"
         if self.measure in COSTS:
             criterion = ranking.name.replace("target", self.goal)
-        mean, seeds = self._mean(), seeds_text([ranking])
+        mean, seeds = self._mean(ranking, self.best), seeds_text([ranking])
         if not self.others:
             return f"{best} is the only method to rank, with {mean} as its {criterion} ({seeds})"
         if len(ranking.first) == 1:
             of_all = f"the best of {len(ranking.order)}" if self.others[1:] else "the better of 2"
+            if without_references(self.comparison.groups).keys() - set(ranking.order):
+                of_all += " ranked"
             return f"{best} is significantly {of_all} methods in {criterion}: {mean} ({seeds})"
         ahead, whose = f"{best} is ahead in", "its"
         if len(ranking.best) > 1:
@@ -160,47 +146,61 @@ class _Sentences:
         p = p_text(max(self.ranking.pair(self.best, other).p for other in self.others))
         p = f"p {p}" if p.startswith("<") else f"p = {p}"
         if len(self.others) == 1:
-            return f"It beats the other one with {p}."
+            return f"It beats {_name(self.others[0])} with {p}."
         return f"It beats each of the others ({p}, allowing for the choice of the winner)."
 
-    def margin(self) -> str:
-        """Return the gap to the runner-up."""
-        ranking, other = self.ranking, runner_up(self.ranking)
-        subject = f"The runner-up, {_name(other)},"
-        gap = gap_of(ranking, other, self.measure, self.percent)
-        if gap is None:
-            reached = f"{ranking.reached(self.best)} of {_count(len(ranking.samples[self.best]))}"
-            how = "also misses" if ranking.reached(other) else "never reaches"
-            return f"{subject} {how} the target, which {_name(self.best)} reaches with {reached}."
-        details = []
-        if gap.estimate.bound:
-            details.append("a run that misses the target counts with its whole budget")
-        elif gap.interval:
-            details.append(f"95 % confidence interval {gap.interval}")
-            if other in ranking.first and gap.estimate.low > ranking.relative:
-                details.append("not corrected for multiple comparisons")
-        if not ranking.pair(self.best, other).seeds:
-            details.append("the seeds are not paired")
-        text = f"{subject} {gap.form.format(gap.number)}"
-        if ranking.first[1:] and other not in ranking.first:  # another method prevents the win
-            text += ", which is significant"
-        return f"{text} ({'; '.join(details)})." if details else f"{text}."
+    def gaps(self) -> list[Aside]:
+        """Return the gaps to the runner-up and to the baseline."""
+        ranking, second, baseline, sentences = self.ranking, self.second, self.baseline, []
+        if second and second != baseline:
+            is_close = second in ranking.tied and not ranking.beats_uncorrected(self.best, second)
+            is_told = is_close or len(ranking.first) == 1  # the first sentence has the result of the test
+            subject = "The next method" if ranking.best[1:] else "The runner-up"
+            sentences.append(Aside(f"{subject}, {_name(second)}, {self._gap(second, not is_told)}.", RIVALS))
+        if baseline:
+            subject = baseline_text(_name(baseline))
+            if baseline == second and not ranking.best[1:]:
+                subject = f"the runner-up, {subject},"
+            is_told = len(ranking.first) == len(self.others) == 1
+            sentences.append(Aside(f"{_opening(subject)} {self._gap(baseline, not is_told)}.", ANSWER))
+        return sentences
 
     def doubts(self) -> str:
-        """Return the methods that the best one does not beat, although they are no close rivals."""
-        ranking, sentences = self.ranking, []
+        """Return the other methods that the best one does not beat, although they are no close rivals."""
+        ranking, sentences, told = self.ranking, [], {self.second, self.baseline, *self.ranking.best}
         if not ranking.is_tested:
             return ""
-        if noisy := ranking.noisy:
-            how = "far behind" if all(map(ranking.is_far, noisy)) else "behind"
-            verb, gaps = ("are", "these gaps are") if noisy[1:] else ("is", "this gap is")
-            subject = f"{named_or_counted(noisy)} {verb} {how}"
-            sentences.append(f"{subject}, but too noisy for the test, so {gaps} not significant.")
-        if untested := [label for label in ranking.untested if label not in ranking.best]:
+        unbeaten = [label for label in ranking.noisy if label not in told]
+        if behind := [label for label in unbeaten if ranking.reached(label)]:
+            text = f"{named_or_counted(behind)} {'are' if behind[1:] else 'is'} behind, but not significantly"
+            if all(ranking.beats_uncorrected(self.best, label) for label in behind):
+                text += f" {CORRECTED}"
+            sentences.append(f"{text}.")
+        if missing := [label for label in unbeaten if not ranking.reached(label)]:
+            text = f"{named_or_counted(missing)} never {'reach' if missing[1:] else 'reaches'} the target"
+            sentences.append(f"{text}; with the whole budget as the cost, the gap is not significant.")
+        if untested := [label for label in ranking.untested if label not in told]:
             sentences.append(f"The lead over {named_or_counted(untested)} could not be tested.")
-        if ranking.diverged_rivals:
-            sentences.append(f"The gap to {named_or_counted(ranking.diverged_rivals)} is not significant.")
+        if diverged := [label for label in ranking.diverged_rivals if label not in told]:
+            sentences.append(f"The gap to {named_or_counted(diverged)} is not significant.")
         return " ".join(sentences)
+
+    def on_metric(self, late: Ranking) -> str:
+        """Return the method that is significantly the best by the ``late`` metric, or else the leader's value."""
+        top, second, *_ = late.order
+        metric = metric_name(self.comparison.target)
+        if len(late.first) == 1 and (gap := gap_of(late, second, "late", self.percent)):
+            is_winner = self.ranking.first == [top]
+            start = f"{_name(top)} {'also has' if is_winner else 'has'} significantly the best {metric}"
+            lead = f"{_name(second)} {gap.form.format(gap.number)}"
+            text = f"{start} {LAST_FIFTH} ({self._mean(late, top)}); {lead}."
+            return Aside(text) if is_winner else Aside(text, ANSWER, brief=f"{start}; {lead}.")
+        if self.best not in late.order:
+            return ""
+        text = f"{_name(self.best)} has a mean {metric} of {self._mean(late, self.best)} {LAST_FIFTH}"
+        if late.beats(top, self.best):
+            return Aside(f"{text}; that of {_name(top)} is significantly better ({self._mean(late, top)}).", ANSWER)
+        return Aside(f"{text}.")
 
     def outlook(self) -> str:
         """Return what could establish a winner."""
@@ -211,40 +211,33 @@ class _Sentences:
             if has_seeds and any(ranking.estimates[label].bound for label in ranking.first):
                 return _TOO_MANY_MISSES
             return MORE_SEEDS
-        hardest = min(tested, key=lambda label: ranking.pair(best, label).effect)
-        pair = ranking.pair(best, hardest)
-        is_identical = pair.seeds and not (pair.wins or pair.losses)  # more seeds would give the same
-        if ranking.seeds_in_test(best, hardest) < FEWEST_SEEDS and not is_identical:
+        rival, *others = tested
+        pair, names = ranking.pair(best, rival), f"{_name(best)} and {_name(rival)}"
+        measure = f"mean {metric_name(self.comparison.target)}"
+        if self.measure in COSTS:
+            measure = f"{WORDS[self.measure].word} to the target"
+        if pair.seeds and not (pair.wins or pair.losses):  # more seeds would give the same
+            return f"No seed shows a difference in {measure} between {names}."
+        if ranking.seeds_in_test(best, rival) < FEWEST_SEEDS:
             return _TOO_MANY_MISSES if pair.seeds >= FEWEST_SEEDS else MORE_SEEDS
-        seeds = ranking.seeds_to_decide(best, hardest)
-        if seeds and seeds <= MOST_ADVISED:
-            return (
-                f"Run a new study with about {_rounded(seeds)} seeds to separate {_name(best)} from {_name(hardest)}."
-            )
-        text = f"No difference was found between {_name(best)} and {_name(hardest)}"
-        gap = gap_of(ranking, hardest, self.measure, self.percent)
-        if hardest != runner_up(ranking) and gap and gap.interval:
-            text += f", which {gap.form.format(gap.number)} (95 % confidence interval {gap.interval})"
-        return f"{text}." if is_identical else f"{text}, but one within the interval may exist."
+        seeds = ranking.seeds_to_decide(best, rival)
+        if not seeds or seeds > MOST_ADVISED:
+            return f"Judging by these runs, even {MOST_ADVISED} seeds would not separate {names} in {measure}."
+        ours, theirs = (ranking.estimates[label] for label in (best, rival))
+        if abs(ours.value - theirs.value) < NEGLIGIBLE * abs(ours.value) and not pair.estimate.bound:
+            return f"The gap in {measure} between {names} is too small to be worth more seeds."
+        text = f"Run a new study with about {_rounded(seeds)} seeds to separate {names} in {measure}"
+        if any((ranking.seeds_to_decide(best, label) or math.inf) > _rounded(seeds) for label in others):
+            text += "; a win over all methods may need more"
+        return f"{text}."
 
-    def over_baseline(self) -> str:
-        """Return the factor by which the winner's cost is below that of the baseline, unless that is the runner-up."""
-        baseline = self.comparison.baselines.get(self.best, "")
-        if baseline not in self.others[1:] or not (self.ranking.relative and self.measure in COSTS):
-            return ""
-        estimate = self.ranking.pair(baseline, self.best).estimate
-        value = _QUALIFIERS[estimate.bound] + estimate_texts(self.ranking, estimate)[0]
-        text = f"The baseline {_name(baseline)} needs {value} times {WORDS[self.measure].multiple}."
-        return text if estimate.value > 1 else ""
+    def _gap(self, other: str, with_test: bool) -> str:
+        return gap_text(self.ranking, other, self.measure, self.percent, with_test and self.ranking.is_tested)
 
-    def _mean(self) -> str:
-        if self.percent and self.measure not in COSTS:
-            return f"{rounded(100 * self.ranking.estimates[self.best].value, '.1f')} %"
-        return estimate_text(self.ranking, self.best).replace("> ", _QUALIFIERS[">"]) + _unit(self.ranking)
-
-
-def _unit(ranking: Ranking) -> str:
-    return f" {ranking.unit.replace('bytes', 'MB')}".rstrip()
+    def _mean(self, ranking: Ranking, label: str) -> str:
+        if self.percent and ranking.metric:
+            return f"{rounded(100 * ranking.estimates[label].value, '.1f')} %"
+        return estimate_text(ranking, label).replace("> ", _QUALIFIERS[">"]) + unit_text(ranking)
 
 
 def _have(labels: Sequence[str]) -> str:

@@ -22,7 +22,7 @@ from rich.text import Text
 from fedsim.core.errors import one_line
 from fedsim.core.terminal import terminal_width
 from fedsim.report.wording.opening import OVERVIEW_WIDTH, VERDICT_LINES, Opening, verdict_lines
-from fedsim.report.wording.overview import NOISY_PLACE, UNDECIDED_PLACE, UNTESTED_PLACE, column_key
+from fedsim.report.wording.overview import MISSED_PLACE, UNDECIDED_PLACE, UNTESTED_PLACE, column_key, interval_legend
 from fedsim.report.wording.tables import TextTable
 
 MAXIMUM_WIDTH = 120
@@ -89,9 +89,10 @@ def print_verdict(verdict: Sequence[str], table: TextTable, file: TextIO, all_co
     console.width = min(terminal_width(file if terminal else None) or OVERVIEW_WIDTH, OVERVIEW_WIDTH)
     for sentence in verdict:
         console.print(Text(printable("\n".join(verdict_lines(sentence, console.width))), style="bold"))
-    if not all_columns:
-        table = _narrowed(table, console.width + 2)
     notes = list(filter(None, [table.heading, *table.notes]))
+    if not all_columns:
+        whole, table = table, _narrowed(table, console.width + 2)
+        notes = [each.replace(interval_legend(whole.rows), interval_legend(table.rows), 1) for each in notes]
     _print(console, [replace(table, heading="", notes=["", *notes] if notes else [])], None)
 
 
@@ -203,7 +204,7 @@ def _widened(least: Sequence[int], columns: Sequence[Sequence[str]], total: int)
 
 def _words(text: str) -> list[str]:
     """Return the pieces between which a line may break. Numbers with intervals, and [units], stay whole."""
-    if text in (UNDECIDED_PLACE, NOISY_PLACE, UNTESTED_PLACE) or re.fullmatch(
+    if text in (UNDECIDED_PLACE, MISSED_PLACE, UNTESTED_PLACE) or re.fullmatch(
         r"([*†+]?[<>~] )?\S+( (±|\+/-) \S+)?( \((\d+(/\d+)?|\S+ to \S+)\))?|\d+ of \d+|diverged \d+/\d+", text
     ):
         return [text]

@@ -142,6 +142,10 @@ class Ranking:
             return False
         return self._p(label, other) <= ALPHA and self._is_ahead(label, other)
 
+    def beats_uncorrected(self, label: str, other: str) -> bool:
+        """Return whether ``label`` would beat ``other`` without any correction for multiple comparisons."""
+        return self._compare(label, other).p <= ALPHA and self._is_ahead(label, other)
+
     @cached_property
     def first(self) -> list[str]:
         """The best method, and those that it does not beat; empty if no contestant has reached the target."""
@@ -191,7 +195,7 @@ class Ranking:
 
     @cached_property
     def noisy(self) -> list[str]:
-        """The methods that are no close rivals, but whose results vary too much for the best one to beat them."""
+        """The methods that are no close rivals, although their test against the best one does not reject."""
         others = {*self.best, *self.tied, *self.untested, *self.diverged}
         return [label for label in self.first if label not in others]
 

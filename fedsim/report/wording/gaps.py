@@ -1,0 +1,103 @@
+"""By how much a method is behind the leader, and whether that is significant."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from fedsim.report.computed.comparison import Comparison
+from fedsim.report.computed.measures import COSTS, WORDS
+from fedsim.report.wording.overview import estimate_texts
+from fedsim.report.wording.sentences import _QUALIFIERS, _count, _name
+from fedsim.runs.grouping.paired import Estimate
+from fedsim.runs.grouping.ranking import Ranking
+
+__all__: list[str] = []
+
+CORRECTED = "after the correction for multiple comparisons"
+
+
+class Gap(NamedTuple):
+    """By how much a method is behind the best one."""
+
+    estimate: Estimate
+    form: str
+    """The words with a place for the number, such as ``is {} points behind``."""
+    number: str
+    interval: str
+    """Such as ``95 % confidence interval 1.9 to 2.8``; empty without an interval."""
+
+
+def gap_of(ranking: Ranking, other: str, measure: str, percent: bool) -> Gap | None:
+    """Return the gap of a method to the best one; None if misses of the target leave nothing to compare."""
+    best, in_points = ranking.order[0], percent and measure not in COSTS
+    # In this order, a lead is positive, or a ratio above 1.
+    estimate = (ranking.pair(best, other) if ranking.larger_is_better else ranking.pair(other, best)).estimate
+    only_seems_cheaper = estimate.bound == ">" and estimate.value < ranking.relative
+    if not ranking.reached(other) or math.isnan(estimate.value) or only_seems_cheaper:
+        return None
+    value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, estimate, in_points))
+    if not ranking.relative:
+        form = f"is {{}}{' points' if in_points else unit_text(ranking)} behind"
+    elif measure in COSTS:
+        form = f"needs {{}} times {WORDS[measure].multiple}"
+    else:
+        form = "is behind by a factor of {}"
+    interval = "" if estimate.bound or math.isnan(estimate.low) else f"95 % confidence interval {low} to {high}"
+    return Gap(estimate, form, _QUALIFIERS[estimate.bound] + value, interval)
+
+
+def runner_up(ranking: Ranking) -> str | None:
+    """Return the method after those with the best mean; None if all have it."""
+    return next((label for label in ranking.order[1:] if label not in ranking.best), None)
+
+
+def trailing_baseline(comparison: Comparison, ranking: Ranking) -> str | None:
+    """Return the leader's baseline, if it is ranked and has a worse mean."""
+    baseline = comparison.baselines.get(ranking.order[0])
+    return baseline if baseline in ranking.order and baseline not in ranking.best else None
+
+
+def baseline_text(name: str) -> str:
+    """Return ``the baseline`` and its name, which may be empty. A name that has the word stands alone."""
+    return name if "baseline" in name.lower() else f"the baseline {name}".rstrip()
+
+
+def significance(ranking: Ranking, other: str) -> str:
+    """Return the result of the leader's test against a method, such as ``is significant``."""
+    if ranking.beats(ranking.order[0], other):
+        return "is significant"
+    if other in ranking.untested:
+        return "could not be tested"
+    if ranking.beats_uncorrected(ranking.order[0], other):
+        return f"is not significant {CORRECTED}"
+    return "is not significant"
+
+
+def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_test: bool) -> str:
+    """Return what follows the name of a method in a sentence on its gap, without a full stop."""
+    best, gap = ranking.order[0], gap_of(ranking, other, measure, percent)
+    if gap is None:
+        ours, theirs = (f"{ranking.reached(each)} of {_count(len(ranking.samples[each]))}" for each in (best, other))
+        text = f"never reaches the target, which {_name(best)} reaches with {ours}"
+        if ranking.reached(other):
+            text = f"reaches the target with {theirs}, and {_name(best)} with {ours}"
+        return f"{text}; the gap {significance(ranking, other)}" if with_test else text
+    text, details = gap.form.format(gap.number), []
+    if with_test:
+        text += f", which {significance(ranking, other)}"
+    if gap.estimate.bound:
+        details.append("a run that misses the target counts with its whole budget")
+    elif gap.interval and gap.estimate.low > ranking.relative and not ranking.beats_uncorrected(best, other):
+        # The interval has no width, and the test has used the step between evaluations instead.
+        details.append("the gap is the same with all seeds, and may come from the spacing of evaluations")
+    elif gap.interval:
+        details.append(gap.interval)
+    if not ranking.pair(best, other).seeds:
+        details.append("the seeds are not paired")
+    return f"{text} ({'; '.join(details)})" if details else text
+
+
+def unit_text(ranking: Ranking) -> str:
+    """Return the unit of a ranking with a space in front; empty without one."""
+    return f" {ranking.unit.replace('bytes', 'MB')}".rstrip()
