@@ -18,16 +18,19 @@ class Warned(str):
     Attributes:
         topic: what all warnings of its kind are about; default: the text, so that it is the only one of its kind.
         place: what tells it from the others, such as its method and its numbers; default: the text.
+        severity: a number that is largest for the worst warning of the kind, which a summary shows.
     """
 
     topic: str
     place: str
+    severity: float
 
-    def __new__(cls, text: str, topic: str = "", place: str = "") -> Self:
-        """Return the warning. A text that is one already keeps its topic and its place."""
+    def __new__(cls, text: str, topic: str = "", place: str = "", severity: float = 0.0) -> Self:
+        """Return the warning. A text that is one already keeps its attributes."""
         line = super().__new__(cls, text)
         line.topic = topic or getattr(text, "topic", str(text))
         line.place = place or getattr(text, "place", str(text))
+        line.severity = severity or getattr(text, "severity", 0.0)
         return line
 
 
@@ -45,7 +48,7 @@ def with_plain_texts(warn: Callable[[str], None]) -> Callable[[str], None]:
 def about(subject: str, text: str) -> Warned:
     """Return a warning about a method or a case. A plain ``text`` is its own topic, for all subjects."""
     if isinstance(text, Warned):
-        return Warned(f"{subject}: {text}", text.topic, f"{subject}: {text.place}")
+        return Warned(f"{subject}: {text}", text.topic, f"{subject}: {text.place}", text.severity)
     return Warned(f"{subject}: {text}", text, subject)
 
 

@@ -84,7 +84,7 @@ def make_report(
         baseline: label of a group, or name of a strategy, from which differences are computed; default: none.
         better: ``larger`` or ``smaller``, the better values of the metric; default: see :func:`choose_target`.
         labels: new labels, by the label of a group or the name of a strategy.
-        warn: receives each warning; default: the first of each kind is printed, with their count.
+        warn: receives each warning; default: the worst of each kind is printed, with their count.
         warnings: earlier warnings for the report, which ``warn`` does not receive.
         notes: see :class:`Report`.
         extra_tables: see :class:`Report`.

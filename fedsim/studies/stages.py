@@ -220,7 +220,8 @@ class Stages:
             groups[label] = runs
             if len(runs) < (count := len(study.seeds) * len(self.plan.folds[label])):
                 noun = "seeds" if count == len(study.seeds) else "runs"
-                self._warn(Warned(f"{label}: only {len(runs)} of {count} {noun} are complete", "missing runs"))
+                line = f"{label}: only {len(runs)} of {count} {noun} are complete"
+                self._warn(Warned(line, "missing runs", severity=1 - len(runs) / count))
             if reasons := {str(run.summary.get("stopped")) for run in runs} - set(LIMITS):
                 self._warn(about(label, f"runs ended before their budget, stopped by {', '.join(sorted(reasons))}"))
         return groups

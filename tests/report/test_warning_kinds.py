@@ -15,6 +15,7 @@ from fedsim.report import make_report
 from fedsim.report.computed.baselines import find_baselines
 from fedsim.report.computed.choice import Candidate, Criterion, choose
 from fedsim.report.making import report_of_cases
+from fedsim.report.wording.opening import counted_warnings
 from fedsim.runs import load_all
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import as_groups, group, prefer_evaluated
@@ -93,6 +94,29 @@ def test_a_function_of_the_user_gets_plain_texts(tmp_path):
         received = []
         call(received.append)
         assert set(map(type, received)) == {str}
+
+
+def test_the_summary_has_the_worst_warning_of_a_kind():
+    def case(name, step):
+        """B reaches the target at 100 s, one ``step`` after its last evaluation, and so may be ahead of A."""
+        about = {"accuracy": [0.1, 0.2, 0.9], "version": [0, 1, 2], "config": {"eval_seconds": 1}}
+        times = {"A": [0, 94, 95], "B": [0, 100 - step, 100]}
+        groups = {label: [made_up_run(time=each, **about)] for label, each in times.items()}
+        return Case(name, groups=groups, targets=[0.5])
+
+    report = report_of_cases([case("Mild", 12), case("Bad", 31), case("Medium", 20)])
+    assert "Bad: group B: evaluations are rare, so its time to 0.5 may be up to 31 %" in report._opening.warnings[0]
+    losses = {"Once": [1e9, 0.5], "Twice": [1e9, 1e9]}
+    groups = {
+        label: [made_up_run(seed=seed, accuracy=[0.1, 0.1], loss=[1.0, end]) for seed, end in enumerate(ends)]
+        for label, ends in losses.items()
+    }
+    assert make_report(groups)._opening.warnings[0].startswith("group Twice: diverged")
+
+
+def test_a_record_keeps_which_warning_is_the_worst(tmp_path):
+    StudyRecord([Warned("mild", "topic", severity=0.1), Warned("bad", "topic", severity=0.5)]).write(tmp_path)
+    assert counted_warnings(StudyRecord.read(tmp_path).warnings) == ["bad (2 such warnings)"]
 
 
 def test_an_error_follows_the_warnings_that_may_explain_it(tmp_path, capsys):

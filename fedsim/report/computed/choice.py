@@ -318,7 +318,7 @@ def choose(
     warn = with_plain_texts(warn)
     if failed := [values_text(each.values) for each in candidates if each.failed]:
         line = f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}"
-        warn(Warned(line, "failed tuning runs"))
+        warn(Warned(line, "failed tuning runs", severity=len(failed) / len(candidates)))
     stops = {run.summary.get("stopped") for each in candidates for run in each.runs}
     counts_work = criterion.by in ("time", "mean", "speed") and criterion.cost in ("time", "joules")
     if counts_work or stops & {"time_limit", "joules"}:

@@ -73,7 +73,8 @@ def unequal_concurrency(allowed: Mapping[str, Allowance]) -> list[str]:
     counts = "; ".join(f"{_listed(numbers[count])}: {count}" for count in sorted(numbers, reverse=True))
     remedy = ", and ".join(f"{override} for {_listed(labels)}" for override, labels in remedies.items())
     topic = "methods are allowed to train different numbers of clients at once"
-    return [Warned(f"{topic} ({counts}); for equal concurrency, set {remedy}", topic, f"{counts}; set {remedy}")]
+    line = f"{topic} ({counts}); for equal concurrency, set {remedy}"
+    return [Warned(line, topic, f"{counts}; set {remedy}", -min(numbers) / most)]
 
 
 def _listed(labels: list[str]) -> str:

@@ -112,6 +112,7 @@ def _pooled_warnings(groups: Groups) -> Iterator[str]:
                 f"{named_groups(list(found))}: the pooled {metric} is inflated by differences between the sites; "
                 f"within sites, the final {metric} is only {values} (median); judge by the results by site",
                 f"inflated pooled {metric}",
+                severity=-min(found.values()),
             )
 
 
@@ -191,13 +192,14 @@ def _rare_evaluations(groups: Groups, target: Target, measure: str) -> list[str]
             f"its {name} to {target.level:g} may be up to {100 * excess / mean:.0f} % "
             f"{'shorter' if cost == 'time' else 'less'} than shown; {remedy}"
         )
-        return [Warned(f"group {label}: evaluations are rare, so {effect}", "rare evaluations", f"{label}: {effect}")]
+        line = f"group {label}: evaluations are rare, so {effect}"
+        return [Warned(line, "rare evaluations", f"{label}: {effect}", excess / mean)]
     return []
 
 
 def _most_overstated(means: Mapping[str, tuple[float, float]], decides: bool, is_shared: bool) -> str | None:
-    """Return the group with the largest excess that matters, given each group's :func:`_cost_and_excess`."""
-    for label, (mean, excess) in sorted(means.items(), key=lambda each: -each[1][1]):
+    """Return the group with the largest relative excess that matters, given each group's :func:`_cost_and_excess`."""
+    for label, (mean, excess) in sorted(means.items(), key=lambda each: -each[1][1] / (each[1][0] or 1)):
         others = [value for other, (value, _) in means.items() if other != label]
         may_swap = excess > NOTICEABLE * mean and any(mean - excess < each <= mean for each in others)
         if (may_swap and decides) or (others and not is_shared and excess > LARGE * mean):
@@ -239,5 +241,6 @@ def divergence_warnings(comparison: Comparison) -> list[str]:
         sites = (site for run in comparison.groups[label] for site in site_records(run.summary))
         if doubtful := sorted({site.client for site in sites if site.findings}):
             remedy = f"correct the data of {named_clients(doubtful)}"
-        lines.append(Warned(f"group {label}: diverged ({seeds}); {remedy}", "diverged", f"{label} ({seeds})"))
+        share = len(by_seed) / len(comparison.groups[label])
+        lines.append(Warned(f"group {label}: diverged ({seeds}); {remedy}", "diverged", f"{label} ({seeds})", share))
     return lines

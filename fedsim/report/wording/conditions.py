@@ -94,7 +94,7 @@ def _unequal_work(groups: Groups) -> list[str]:
         examples = dict(choose(examples.items(), key=lambda each: each[1]) for choose in (min, max))
     texts = "; ".join(f"{label}: {each:.0f}" for label, each in examples.items())
     line = f"groups differ in local work (examples per {unit}: {texts}); for a fair comparison, set time_limit"
-    return [Warned(line, f"unequal examples per {unit}", texts)]
+    return [Warned(line, f"unequal examples per {unit}", texts, -min(examples.values()) / max(examples.values()))]
 
 
 def _ratios(groups: Groups, numerator: str, denominator: str) -> dict[str, float]:

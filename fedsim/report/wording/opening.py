@@ -79,10 +79,11 @@ def within_lines(sentences: Sequence[str]) -> list[str]:
 
 
 def counted_warnings(lines: Iterable[str], where: str = "") -> list[str]:
-    """Return the first warning of each kind. If there are more, it ends with their count and ``where`` they are."""
+    """Return the worst warning of each kind. If there are more, it ends with their count and ``where`` they are."""
     counted = []
-    for first, *others in by_kind(lines).values():
-        counted.append(f"{first} ({len(others) + 1} such warnings{where})" if others else str(first))
+    for found in by_kind(lines).values():
+        worst = max(found, key=lambda each: each.severity)
+        counted.append(f"{worst} ({len(found)} such warnings{where})" if found[1:] else str(worst))
     return counted
 
 

@@ -13,7 +13,7 @@ __all__: list[str] = []
 
 
 def print_by_kind(lines: Iterable[str], listed_in: object) -> None:
-    """Print the first warning of each kind with their count, or all if they are not ``listed_in`` a file or object."""
+    """Print the worst warning of each kind with their count, or all if they are not ``listed_in`` a file or object."""
     for line in counted_warnings(lines, f" in {listed_in}") if listed_in else dict.fromkeys(lines):
         print_warning(line)
 

@@ -46,32 +46,36 @@ class StudyRecord(NamedTuple):
         path = folder / STUDY_RECORD
         content = read_mapping(path) if path.is_file() else {}
         record = cls(**{name: content[name] for name in cls._fields if name in content})
-        topics = content.get("topics", {})
+        topics, severities = content.get("topics", {}), content.get("severities", {})
         if not (
             all(_are_texts(each) for each in (record.warnings, record.notes, record.caveats))
             and isinstance(record.failed, list | tuple)
             and all(_are_texts(each) and len(each) == 4 for each in record.failed)
             and isinstance(record.claims, dict)
             and isinstance(record.default_seed, int | None)
-            and all(isinstance(each, dict) for each in (topics, record.targets, *record.claims.values()))
+            and all(isinstance(each, dict) for each in (topics, severities, record.targets, *record.claims.values()))
             and all(_are_texts(each) and len(each) == 2 for each in topics.values())
+            and all(isinstance(each, int | float) for each in severities.values())
         ):
             raise ConfigError(f"{path}: is damaged; delete it, and run the study again")
-        return record._replace(warnings=[_with_topic(line, topics) for line in record.warnings])
+        return record._replace(warnings=[_with_topic(line, topics, severities) for line in record.warnings])
 
     def write(self, folder: Path) -> None:
         """Write the record of a study; raise a ConfigError if this fails."""
-        topics = {line: [line.topic, line.place] for line in self.warnings if isinstance(line, Warned)}
+        warned = [line for line in self.warnings if isinstance(line, Warned)]
+        content = self._asdict() | {"topics": {line: [line.topic, line.place] for line in warned}}
+        content["severities"] = {line: line.severity for line in warned if line.severity}
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            write(folder / STUDY_RECORD, [json.dumps(self._asdict() | {"topics": topics}, indent=1).encode()])
+            write(folder / STUDY_RECORD, [json.dumps(content, indent=1).encode()])
         except OSError as error:
             raise ConfigError(f"out={folder}: cannot be written: {error.strerror or error}") from None
 
 
-def _with_topic(line: str, topics: Mapping[str, Sequence[str]]) -> str:
+def _with_topic(line: str, topics: Mapping[str, Sequence[str]], severities: Mapping[str, float]) -> str:
     if line in topics:
-        return Warned(line, *topics[line])
+        topic, place = topics[line]
+        return Warned(line, topic, place, severities.get(line, 0.0))
     place, is_at_edge, _ = line.partition(f" is {AT_EDGE}; ")  # up to 0.11.0, a record had only the texts
     return Warned(line, AT_EDGE, place) if is_at_edge else line
 
