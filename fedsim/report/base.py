@@ -34,9 +34,11 @@ from fedsim.report.writing.formats import as_markdown, markdown_lists
 from fedsim.report.writing.latex import as_paper_latex
 from fedsim.report.writing.page import as_cell
 from fedsim.report.writing.pair_files import CLAIMS_FILE, claims_csv
+from fedsim.report.writing.seed_file import SEEDS_FILE, seeds_csv
 from fedsim.report.writing.terminal import as_text, paragraphs_text, print_opening, print_rich, printable
 from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.group_list import notice_of
+from fedsim.runs.loading import print_warning
 
 RANKING_FILE, TABLE_FILE = "report_ranking.csv", "report_table.tex"
 
@@ -292,9 +294,10 @@ class BaseReport(ABC):
         x: Sequence[Panel] | None = None,
         **options: Unpack[FigureOptions],
     ) -> None:
-        """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv``, and on request ``.html`` and ``.tex``.
+        """Write ``report.png``, ``.pdf``, ``.csv``, ``.md``, ``_ranking.csv`` and ``_seeds.csv``.
 
-        ``latex`` also writes ``report_table.tex``, one table for a paper. ``x`` and ``options`` are for :meth:`figure`.
+        ``html`` adds ``report.html``. ``latex`` adds ``report.tex``, and ``report_table.tex``, one table for a paper.
+        ``x`` and ``options`` are for :meth:`figure`.
         The report by site adds ``report_sites.png``, ``.pdf``, ``.csv`` and ``.tex``. A study with several cases
         adds the figures of ratios, costs and the varied setting, and one with claims ``report_claims.csv``.
         The unedited tables of an earlier report are renewed, too.
@@ -316,6 +319,10 @@ class BaseReport(ABC):
         save_both(curves, folder, "report", " | ".join(f"Warning: {one_line(line)}" for line in self._all_warnings))
         others = self._write_figures(folder, latex, options)
         texts = {"report.csv": self.text("csv"), "report.md": self._markdown(), RANKING_FILE: self._ranking_csv()}
+        if is_output(folder, SEEDS_FILE) or not os.path.lexists(folder / SEEDS_FILE):
+            texts[SEEDS_FILE] = seeds_csv(self._outcomes, self.claims)
+        else:  # before 0.13.0 the name was free, also with `overwrite`
+            print_warning(f"{folder / SEEDS_FILE}: is not fedsim's, or was edited, so it is kept; rename it")
         if self.claims:
             texts[CLAIMS_FILE] = claims_csv(self.claims)
         elif is_output(folder, CLAIMS_FILE):

@@ -19,11 +19,10 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.names import method_label, with_graph_name
 from fedsim.plots.style import MEGABYTE
-from fedsim.report.computed.measures import COSTS, OWN, WORDS, _samples
+from fedsim.report.computed.measures import COSTS, OWN, WORDS, _samples, run_values
 from fedsim.report.computed.outcome import Outcome, _capital
 from fedsim.report.computed.pivot import Heading, pivot
 from fedsim.report.computed.rounding import NONE, _decimals, rounded
-from fedsim.report.computed.summaries import final_and_best
 from fedsim.report.wording.opening import counted_warnings, warning_notes
 from fedsim.report.wording.overview import MISSES, last_fifth
 from fedsim.report.wording.paper import _BOLD, _cost_name, _cost_title, as_text_table
@@ -43,7 +42,7 @@ from fedsim.report.writing.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name, value_name
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
-from fedsim.runs.grouping.paired import Sample, Value
+from fedsim.runs.grouping.paired import Sample
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import readable_name
 
@@ -334,7 +333,7 @@ def _numbers(outcome: Outcome, ranking: Ranking | None, labels: Sequence[str], v
     samples: Mapping[str, Sample] = ranking.samples if ranking else {}
     if value == "best":
         groups, target = {label: outcome.comparison.groups[label] for label in labels}, outcome.comparison.target
-        samples = _samples(groups, lambda run: Value(final_and_best(run, target).get("best", math.nan)))
+        samples = _samples(run_values(groups, target, value))
     scale = 100 if outcome.in_per_cent else 1
     return {label: [scale * each.value for each in samples.get(label, {}).values()] for label in labels}
 

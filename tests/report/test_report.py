@@ -511,6 +511,7 @@ def test_figure_is_written_whole_and_not_blank(sweep: Path, capsys: pytest.Captu
     out = sweep / "deep" / "figures"
     report.main([str(sweep)], out=str(out))
     names = {".fedsim-outputs", "report.csv", "report.md", "report.pdf", "report.png", "report_ranking.csv"}
+    names.add("report_seeds.csv")
     assert {path.name for path in out.iterdir()} == names
     image = matplotlib.image.imread(out / "report.png")
     height, width = image.shape[:2]

@@ -174,7 +174,7 @@ def _values(groups: Groups, by: str, target: Target) -> tuple[dict[str, dict[str
             if by in CLAIM_COSTS:
                 value = cost_to_target(run, target, CLAIM_COSTS[by])
             else:
-                value = Value(own[label][at]) if own else _metric(run, target.metric, by)
+                value = Value(own[label][at]) if own else _metric(run, target, by)
             if run.finished and value is not None and math.isfinite(value.value):
                 values[label][key] = value
     return values, OWN if own else by

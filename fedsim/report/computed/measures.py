@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -11,9 +11,10 @@ import numpy as np
 from fedsim.core import costs
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.run_metrics import late_mean
-from fedsim.report.computed.summaries import by_seed
+from fedsim.report.computed.summaries import by_seed, final_and_best
 from fedsim.report.computed.targets import Target, cost_to_target
 from fedsim.runs import Run
+from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.folds import of_each_seed
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample, Value
@@ -30,6 +31,9 @@ WORDS = {cost.ranked.key: cost.ranked for cost in costs.COSTS if cost.ranked}
 
 OWN = "own_rows"
 """The key of the ranking by the final metric on each site's own test rows, as a mean over sites."""
+
+RunValues = Mapping[str, Mapping[str, Value | None]]
+"""A number by label, and by seed and fold; None if a run lacks it."""
 
 _SPAN_DECADES = ("distance", "gap", "residual")
 """The last words of metrics that fall by orders of magnitude, and are therefore compared as ratios."""
@@ -50,18 +54,36 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
     about = target.larger_is_better, outsiders, target.metric
     if target.metric != "round":
         for kind in ("late", "final"):
-            samples = _samples(
-                comparable if own and comparable else groups, partial(_metric, metric=target.metric, kind=kind)
-            )
+            samples = _samples(run_values(comparable if own and comparable else groups, target, kind))
             relative = spans_decades(target.metric) and _is_positive(samples.values())
             result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, *about)
-    samples = {
-        label: _over_folds(dict(zip(by_seed(groups[label]), map(Value, means), strict=True)))
-        for label, means in own.items()
-        if np.isfinite(means).all()
-    }
-    result[OWN] = Ranking(samples, f"{target.metric} on own rows", "", False, *about)
+    result[OWN] = Ranking(_samples(_own_values(groups, own)), f"{target.metric} on own rows", "", False, *about)
     return {key: each for key, each in result.items() if each.samples}
+
+
+def all_rankings(comparison: Comparison, first: Mapping[str, Ranking]) -> list[tuple[str, Target, Ranking]]:
+    """Return each measure with a target and its ranking; ``first`` has the rankings for the first target."""
+    ranked = [(key, comparison.target, each) for key, each in first.items()]
+    costs = [key for key in first if key in COSTS]
+    return ranked + [
+        (key, each, cost_ranking(comparison, each, key)) for each in comparison.targets[1:] for key in costs
+    ]
+
+
+def run_values(groups: Groups, target: Target, measure: str) -> RunValues:
+    """Return the number of each run by a measure of a ranking, a claim or a table."""
+    if measure == OWN:
+        return _own_values(groups, own_means(groups, target.metric))
+    if measure in ("late", "final", "best"):
+        value_of = partial(_metric, target=target, kind=measure)
+    else:
+        column = COSTS[measure].column if measure in COSTS else CLAIM_COSTS[measure]
+        value_of = partial(cost_to_target, target=target, column=column)
+    return {label: {key: value_of(run) for key, run in by_seed(runs).items()} for label, runs in groups.items()}
+
+
+def _own_values(groups: Groups, own: Mapping[str, Sequence[float]]) -> RunValues:
+    return {label: dict(zip(by_seed(groups[label]), map(Value, means), strict=True)) for label, means in own.items()}
 
 
 def spans_decades(metric: str) -> bool:
@@ -71,7 +93,7 @@ def spans_decades(metric: str) -> bool:
 
 def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
     """Return the ranking by one of ``COSTS``. It has ratios, unless a run needs nothing to reach the target."""
-    samples = _samples(comparison.groups, partial(cost_to_target, target=target, column=COSTS[cost].column))
+    samples = _samples(run_values(comparison.groups, target, cost))
     name, unit = f"{WORDS[cost].word} to target", comparison.time_unit if cost == "time" else WORDS[cost].unit
     relative, outsiders = _is_positive(samples.values()), _outsiders(comparison.groups)
     return Ranking(samples, name, unit, relative, outsiders=outsiders, diverged=tuple(comparison.diverged))
@@ -129,11 +151,10 @@ def _outsiders(groups: Groups) -> list[str]:
     return [label for label in groups if label not in contestants]
 
 
-def _samples(groups: Groups, value_of: Callable[[Run], Value | None]) -> dict[str, Sample]:
+def _samples(found: RunValues) -> dict[str, Sample]:
     """Return the numbers of the groups in which every run has a finite one."""
     samples: dict[str, Sample] = {}
-    for label, runs in groups.items():
-        values = {seed: value_of(run) for seed, run in by_seed(runs).items()}
+    for label, values in found.items():
         finite = {seed: each for seed, each in values.items() if each is not None and math.isfinite(each.value)}
         if len(finite) == len(values):
             samples[label] = _over_folds(finite)
@@ -149,9 +170,11 @@ def _over_folds(values: Sample) -> Sample:
     return sample
 
 
-def _metric(run: Run, metric: str, kind: str) -> Value | None:
-    if not run.has_metric(metric):
+def _metric(run: Run, target: Target, kind: str) -> Value | None:
+    if not run.has_metric(metric := target.metric):
         return None
+    if kind == "best":
+        return Value(final_and_best(run, target).get("best", math.nan))
     values = run.column(metric)
     return Value(late_mean(run, metric) if kind == "late" else float(values[~np.isnan(values)][-1]))
 

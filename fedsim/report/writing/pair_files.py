@@ -9,7 +9,7 @@ from itertools import combinations
 
 from fedsim.report.computed.claims import ClaimResult
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.measures import COSTS, cost_ranking
+from fedsim.report.computed.measures import COSTS, all_rankings
 from fedsim.report.computed.varied import Ablation
 from fedsim.report.wording.claim_texts import _limits
 from fedsim.report.wording.overview import compared_with
@@ -41,10 +41,7 @@ def ranking_csv(comparison: Comparison, first: Mapping[str, Ranking]) -> str:
     writer = csv.writer(stream, lineterminator="\n")
     columns = "measure target group seeds reached first mean low high bound versus"
     writer.writerow([*columns.split(), *_PAIR_COLUMNS])
-    ranked = [(key, comparison.target, each) for key, each in first.items()]
-    costs = [key for key in first if key in COSTS]
-    ranked += [(key, each, cost_ranking(comparison, each, key)) for each in comparison.targets[1:] for key in costs]
-    for key, target, ranking in ranked:
+    for key, target, ranking in all_rankings(comparison, first):
         for label, mean in ranking.estimates.items():
             level, reached = (target.level, ranking.reached(label)) if key in COSTS else ("", "")
             is_first = str(label in ranking.first).lower()
