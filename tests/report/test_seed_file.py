@@ -130,7 +130,7 @@ def test_a_file_of_the_user_stays_and_blocks_nothing(tmp_path, capsys):
     path.write_text("mine")
     for options in ([], ["--overwrite"]):
         assert main(["report", str(tmp_path), *options]) == 0
-        assert (path.read_text(), f"{SEEDS_FILE}: is kept" in capsys.readouterr().err) == ("mine", True)
+        assert (path.read_text(), f"{SEEDS_FILE}: is not fedsim" in capsys.readouterr().err) == ("mine", True)
     path.unlink()
     for label in ("First", "=1+1"):
         assert main(["report", str(tmp_path), "--label", f"fedavg={label}"]) == 0

@@ -56,8 +56,8 @@ WON = {"FedAvg": runs(2 * CLOSE), "Ours": runs(FAST, 0.8)}
 def test_a_tie_of_the_best_two_hides_neither_the_baseline_nor_the_most_accurate_method():
     low, high = np.exp(stats.ttest_rel(np.log(SLOW), np.log(FAST)).confidence_interval())
     assert report(TIE).verdict[2:4] == [
-        f"The baseline FedAvg needs {stats.gmean(SLOW / FAST):.2f} times as long, which is significant "
-        f"(95 % confidence interval {low:.2f} to {high:.2f}).",
+        f"The baseline FedAvg needs {stats.gmean(SLOW / FAST):.2f} times as long "
+        f"(95 % confidence interval {low:.2f} to {high:.2f}), which is significant.",
         "FedAvg has significantly the best accuracy over the last fifth of the run (80.0 %); "
         "Ours is 4.00 points behind.",
     ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import math
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -70,11 +71,11 @@ def test_a_clear_winner_is_compared_with_the_runner_up_and_with_the_baseline():
         "A is significantly the best of 3 methods in time to accuracy >= 0.5: 20.0 s (3 seeds).",
         f"It beats each of the others (p = {p:.3f}, allowing for the choice of the winner).",
         f"The runner-up, B, needs 2.00 times as long (95 % confidence interval {ratio_interval(TWICE, A)}).",
-        "The baseline C needs 10.0 times as long, which is significant "
-        f"(95 % confidence interval {low:.2f} to {high:.1f}).",
+        "The baseline C needs 10.0 times as long "
+        f"(95 % confidence interval {low:.2f} to {high:.1f}), which is significant.",
     ]
     (margin,) = sentences(by_time(C=TENFOLD, A=A, B=TWICE), baselines={"A": "B"})[2:]
-    assert margin.startswith("The runner-up, the baseline B, needs 2.00 times as long, which is significant (95 %")
+    assert re.fullmatch(r"The runner-up, the baseline B, needs 2.00 times as long \(95.*which is significant.", margin)
     assert sentences(by_time(A=A, B=TWICE), percent=True)[:2] == [
         "A is significantly the better of 2 methods in time to 50 % accuracy: 20.0 s (3 seeds).",
         f"It beats B with p = {p:.3f}.",
@@ -86,7 +87,7 @@ def test_a_metric_has_a_difference_or_points_and_a_distance_a_factor():
     low, high = stats.ttest_rel(GOOD, POOR).confidence_interval()
     about = {"target": automatic, "others": {"time": by_time(A=A)}, "baselines": {"A": "C"}}
     first, _, margin, baseline = sentences(ranking, "late", **about)
-    assert baseline.startswith(f"The baseline C is {np.mean(GOOD - POOR) + 0.2:.3f} behind, which is significant")
+    assert baseline.startswith(f"The baseline C is {np.mean(GOOD - POOR) + 0.2:.3f} behind (95 % confidence")
     assert first.endswith("in mean accuracy over the last fifth of the run: 0.810 (3 seeds).")
     assert margin == f"The runner-up, B, is 0.200 behind (95 % confidence interval {low:.3f} to {high:.3f})."
     first, _, margin, _ = sentences(ranking, "late", True, **about)

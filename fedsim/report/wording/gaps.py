@@ -84,8 +84,6 @@ def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_tes
             text = f"reaches the target with {theirs}, and {_name(best)} with {ours}"
         return f"{text}; the gap {significance(ranking, other)}" if with_test else text
     text, details = gap.form.format(gap.number), []
-    if with_test:
-        text += f", which {significance(ranking, other)}"
     if gap.estimate.bound:
         details.append("a run that misses the target counts with its whole budget")
     elif gap.interval and gap.estimate.low > ranking.relative and not ranking.beats_uncorrected(best, other):
@@ -95,7 +93,9 @@ def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_tes
         details.append(gap.interval)
     if not ranking.pair(best, other).seeds:
         details.append("the seeds are not paired")
-    return f"{text} ({'; '.join(details)})" if details else text
+    if details:
+        text += f" ({'; '.join(details)})"
+    return f"{text}, which {significance(ranking, other)}" if with_test else text
 
 
 def unit_text(ranking: Ranking) -> str:
