@@ -36,7 +36,7 @@ def runs(times, first_seed=0, folds=1, exploded=False, **about):
 
 
 def read(text):
-    return pd.read_csv(io.StringIO(text), float_precision="round_trip").fillna({"target": -1, "case": ""})
+    return pd.read_csv(io.StringIO(text), float_precision="round_trip").fillna({"target": -1})
 
 
 def two_sided(ours, theirs, is_ratio):
