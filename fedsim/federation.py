@@ -375,7 +375,14 @@ class Federation(ABC):
         parameters, personal model, optimizer and :attr:`~fedsim.LocalSGD.unmirrored_state` stay. Any other state, such
         as a control variate, is dropped, and the client's later tasks are rejected, too: ``on_lost`` is called for a
         running one when it ends, and for a waiting one during this call. The strategy must then drop its reply.
+
+        Raises:
+            ConfigError: for an update that a synchronous ``aggregate`` has got, if the server adds noise.
+            SimulationError: for such an update in the running sum of a large model.
         """
+
+    _fedsim_is_rejected: dict[int, bool] | None = None
+    """During a synchronous ``aggregate``, whether it has rejected each of its updates, by task id."""
 
     @abstractmethod
     def staleness(self, reply: Reply) -> int:

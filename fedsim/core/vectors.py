@@ -160,11 +160,11 @@ class SummandError(SimulationError, AttributeError, ValueError):
     """A strategy needs more of its updates than the weighted sum that it has declared."""
 
 
-_REMEDY = "delete the strategy's method weights_on_arrival, so that it gets each update as a tensor"
+SUMMAND_REMEDY = "delete the strategy's method weights_on_arrival, so that it gets each update as a tensor"
 
 
 def _no_tensor(*arguments: Any, **named: Any) -> NoReturn:
-    raise SummandError(f"this update of a large model was added to a running sum on its arrival; {_REMEDY}")
+    raise SummandError(f"this update of a large model was added to a running sum on its arrival; {SUMMAND_REMEDY}")
 
 
 class RunningSum:
@@ -206,7 +206,7 @@ class RunningSum:
                 return self.total * factor
         raise SummandError(
             "a sum of updates must have all waiting updates, and the weights of weights_on_arrival() times one factor; "
-            f"for another sum, {_REMEDY}"
+            f"for another sum, {SUMMAND_REMEDY}"
         )
 
 

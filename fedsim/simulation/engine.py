@@ -67,7 +67,7 @@ from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import logger
 from fedsim.simulation.statistics import RunningStatistics, of_widest_holders
 from fedsim.simulation.stop import Stop
-from fedsim.simulation.strategy_checks import StrategyChecks
+from fedsim.simulation.strategy_checks import StrategyChecks, check_rejection
 from fedsim.simulation.submodels import HELD
 from fedsim.simulation.tasks import LiveTask, whole_numbers
 from fedsim.strategy import Peers, Strategy, Synchronous
@@ -414,6 +414,9 @@ class Simulation(RestorableRun):
 
     @override
     def reject(self, reply: Reply, why: str) -> None:
+        if self._fedsim_is_rejected and reply.task.id in self._fedsim_is_rejected:
+            check_rejection(self.strategy, reply)
+            self._fedsim_is_rejected[reply.task.id] = True
         self.tasks.reject(reply, why)
 
     @override

@@ -4,6 +4,7 @@
   class declares ``calls_aggregator = True``; otherwise it warns. With ``privacy.noise_by=server``, any model without
   the call stops the run, also with a user's subclass of ``PrivateMean``.
 - The first new model must follow a call of the server optimizer. So a warm-up without it gets a warning, too.
+- A synchronous ``aggregate`` may reject an update, unless the server adds noise or has already summed it.
 - A subclass must not reuse an attribute of its method, such as ``alpha`` in FedCompass. Copies of whole files may.
 
 Plain functions, and other aggregators and optimizers with a ``__call__`` of the user's, are not checked.
@@ -24,11 +25,12 @@ from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.special_cases import UNSCHEDULED_STEP, UNSCHEDULED_WARNING
-from fedsim.core.vectors import same_values
+from fedsim.core.vectors import SUMMAND_REMEDY, Summand, SummandError, same_values
+from fedsim.federation import Reply
 from fedsim.optimizers.schedules import is_constant
 from fedsim.simulation.method_attributes import attributes_by_base
 from fedsim.simulation.state import RunState
-from fedsim.strategy import Strategy
+from fedsim.strategy import Strategy, Synchronous
 
 
 class StrategyChecks:
@@ -118,6 +120,20 @@ class StrategyChecks:
                     f"each change, {consequence}; keep the constructor's value, or take FedADMM, whose rho may change",
                     f"state that depends on {path}",
                 )
+
+
+def check_rejection(strategy: Strategy, reply: Reply) -> None:
+    """Raise an error if a synchronous ``aggregate`` cannot reject one of its updates."""
+    where = f"{type(strategy).__name__}.aggregate() calls fed.reject"
+    # A class that declares noise may also say when it is switched off.
+    has_own_noise = strategy.adds_noise and not strategy.redefines(Synchronous, "publishes_noise_alone")
+    if strategy.publishes_noise_alone or has_own_noise:
+        raise ConfigError(
+            f"{where}, but the server adds noise, and epsilon may not hold if one update decides on others; use "
+            "privacy=gaussian privacy.noise_by=client, or reject no update"
+        )
+    if any(isinstance(each, Summand) for each in reply.payload.values()):
+        raise SummandError(f"{where}, but the update is already in the running sum of a large model; {SUMMAND_REMEDY}")
 
 
 def schedule_warning(strategy: Any) -> str | None:

@@ -18,7 +18,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_optional_seconds
 from fedsim.core.concurrency import Allowance
-from fedsim.core.errors import ConfigError, SimulationError, warn_once
+from fedsim.core.errors import ConfigError, SimulationError, error_text, warn_once
 from fedsim.federation import Federation, Reply, Task, Timer
 from fedsim.strategy.base import Cutoff, Integers, Strategy, Workload
 
@@ -163,6 +163,10 @@ class Synchronous(Strategy, ABC):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return the next model ``[d]``.
 
+        To discard an update, leave it out and pass it to ``fed.reject``. Filtering alone is not enough: the update
+        would count as applied, its running statistics would enter the model, and its client would keep its new state.
+        If all updates are rejected, return ``fed.model``; no model is published then.
+
         Args:
             fed: the federation.
             replies: the updates of this round in order of arrival, at least one.
@@ -177,7 +181,8 @@ class Synchronous(Strategy, ABC):
         specs = self.jobs[self.job].payload_spec(fed.layout)
         zeros = {name: torch.zeros(shape, dtype=dtype) for name, (shape, dtype) in specs.items()}
         self.aggregator.redrawn = True
-        model = self.aggregate(fed, [Reply(Task(-1, 0, self.job, None, fed.version, 1, fed.now), fed.now, 1, zeros)])
+        nothing = Reply(Task(-1, 0, self.job, None, fed.version, 1, fed.now), fed.now, 1, zeros)
+        model, _ = _aggregated(self, fed, [nothing])
         self.aggregator.redrawn = False
         return model
 
@@ -290,7 +295,8 @@ class Synchronous(Strategy, ABC):
                 fed.cancel(task)
         replies, self._replies = self._replies, []
         if replies:
-            fed.publish(self.aggregate(fed, replies), used=replies)
+            model, used = _aggregated(self, fed, replies)
+            fed.publish(model, used=used)
         elif self._running and self.publishes_noise_alone:
             fed.publish(self.aggregate_nothing(fed), used=[])
 
@@ -360,6 +366,25 @@ class Synchronous(Strategy, ABC):
         # A private aggregator ignores the updates of a repeated draw, because its guarantee assumes a single draw.
         self.aggregator.redrawn = attempt > 0
         return selected
+
+
+def _aggregated(strategy: Synchronous, fed: Federation, replies: list[Reply]) -> tuple[Tensor, list[Reply]]:
+    """Return the result of ``aggregate``, and the replies that it has not rejected."""
+    fed._fedsim_is_rejected = is_rejected = {reply.task.id: False for reply in replies}
+    try:
+        model = strategy.aggregate(fed, replies)
+    except Exception as error:
+        if not all(is_rejected.values()):
+            raise
+        # A defence usually passes the remaining updates to `super()`, and most methods need at least one.
+        warn_once(
+            f"{type(strategy).__name__}.aggregate() has rejected all updates of a round and then failed "
+            f"({error_text(error)}), so the model stays; return fed.model if no update is left"
+        )
+        model = fed.model
+    finally:
+        fed._fedsim_is_rejected = None
+    return model, [reply for reply in replies if not is_rejected.get(reply.task.id)]
 
 
 def _common_rate(strategy: Synchronous, fed: Federation) -> float:
