@@ -23,6 +23,7 @@ from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
 from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
 from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.problems.torch_modules.scripted import is_scripted
 from fedsim.problems.training_set import client_batch
 
 
@@ -104,7 +105,7 @@ def _find_head(module: nn.Module, batch: Batch) -> FeatureLayer | None:
 
     with ExitStack() as hooks:
         for name, part in module.named_modules():
-            if next(part.parameters(), None) is not None and not isinstance(part, torch.jit.ScriptModule):
+            if next(part.parameters(), None) is not None and not is_scripted(part):
                 hooks.enter_context(part.register_forward_hook(partial(record, name)))
         batch.outputs(module)
     for name, part in calls:
@@ -134,7 +135,7 @@ def feature_layer(problem: Supervised, layer: str | None, setting: str = "layer"
         reason = f"{setting}=null: cannot find the input of the head of {type(module).__name__}"
     else:
         part = next((part for name, part in module.named_modules(remove_duplicate=False) if name == layer), None)
-        if isinstance(part, torch.jit.ScriptModule):
+        if is_scripted(part):
             raise ConfigError(f"{setting}={layer}: features cannot be read in TorchScript; pass the plain module")
         if part is not None:
             return FeatureLayer(layer)

@@ -15,6 +15,7 @@ from support import StopAfter, StoppedError, hashes
 from support.deployed import difference, simulated
 from support.grids import deployed, grid_of
 from support.threaded import all_threads_work, assert_same, run
+from support.torchscript import needs_torchscript
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
@@ -279,7 +280,7 @@ def writes_into_flattened(x: Tensor) -> Tensor:
         (writes_into_flattened, "gives other outputs"),
         (partial(checkpoint, nn.Flatten(), use_reentrant=False), "gradient checkpointing"),
         (partial(checkpoint, nn.Flatten(), use_reentrant=True), "gradient checkpointing"),
-        ("script", "TorchScript"),
+        pytest.param("script", "TorchScript", marks=needs_torchscript),
     ],
 )
 @pytest.mark.filterwarnings("ignore")  # of TorchScript, and of checkpoints in evaluations

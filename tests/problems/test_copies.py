@@ -16,6 +16,7 @@ from omegaconf import OmegaConf
 from support import referring_modules
 from support.referring_modules import WAYS, Net, uncopyable
 from support.threaded import all_threads_work, assert_same, run
+from support.torchscript import needs_torchscript
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
@@ -150,6 +151,7 @@ def test_private_steps_train_a_parameter_in_a_closure() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@needs_torchscript
 def test_a_layer_in_torchscript_is_trained_in_its_copies() -> None:
     net = Net()
     net.inner = torch.jit.script(net.inner)

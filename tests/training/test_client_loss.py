@@ -18,6 +18,7 @@ from support.deployed import difference, simulated
 from support.every_strategy import run
 from support.features import STRATEGIES
 from support.grids import deployed, grid_of
+from support.torchscript import needs_torchscript
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -346,6 +347,7 @@ def test_features_before_dropout_can_be_read_after_the_loss(layer: str | None, h
     assert difference(*(simulate(FedAvg(each), problem_of(module)).model for each in rules)) < 1e-12
 
 
+@needs_torchscript
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_torchscript_has_a_loss_and_no_features() -> None:
     module = torch.jit.script(network())

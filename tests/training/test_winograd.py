@@ -110,6 +110,7 @@ def test_torch_computes_under_its_transforms():
     with forward_ad.dual_level():
         attempt(forward_ad.make_dual(images, images))
     torch.vmap(attempt)(images[None])
-    torch.jit.trace(attempt, images, check_trace=False)
+    if can_trace := hasattr(torch.jit, "trace"):  # torch 2.16 has removed it
+        torch.jit.trace(attempt, images, check_trace=False)
     torch.compile(attempt, backend="eager")(images)
-    assert answers == [None] * 6
+    assert answers == [None] * (5 + can_trace)

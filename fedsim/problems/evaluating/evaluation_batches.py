@@ -18,6 +18,7 @@ from fedsim.problems.pretrained.huggingface_inputs import Tokenize
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.heap import release_after
 from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.problems.torch_modules.scripted import is_scripted
 
 BATCH_BYTES = 2**27
 """Size of the largest tensor of a batch. With this size, a ResNet still evaluates 500 images of CIFAR at once."""
@@ -66,7 +67,7 @@ def try_evaluation(module: nn.Module, call: ModuleCall, inputs: Any, targets: Te
     def record(_: nn.Module, __: Any, outputs: Any) -> None:
         sizes.append(_largest(outputs))
 
-    layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
+    layers = [each for each in module.modules() if not is_scripted(each)]  # these take no hooks
     hooks = [each.register_forward_hook(record) for each in layers]
     try:
         with evaluation_mode(module):

@@ -22,6 +22,7 @@ from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout
 from fedsim.problems.gradients.winograd import LayerShape, is_plain_3x3
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.problems.torch_modules.scripted import is_scripted
 
 BATCH_MULTIPLICATIONS, FEW_EXAMPLES = 2**26, 64
 """A batch with more multiplications is halved for threads and workers, unless it has few examples: each batch reads all
@@ -111,7 +112,7 @@ def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tens
             (height, width), is_same_size = output.shape[2:], layer.padding in ("same", (1, 1))
             convolutions.append(LayerShape(layer.out_channels, layer.in_channels, height, width, is_same_size))
 
-    layers = [each for each in module.modules() if not isinstance(each, torch.jit.ScriptModule)]  # these take no hooks
+    layers = [each for each in module.modules() if not is_scripted(each)]  # these take no hooks
     hooks = [each.register_forward_hook(record) for each in layers]
     try:
         with evaluation_mode(module):

@@ -43,6 +43,7 @@ from fedsim.core.randomness import has_drawn, seeded
 from fedsim.data.batches import tensors_in
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.modules import copy_module, global_hooks
+from fedsim.problems.torch_modules.scripted import is_scripted
 
 Features = tuple[Tensor, ...]
 """The tensors among the arguments of the head's first layer, ``[n, ...]`` each."""
@@ -296,7 +297,7 @@ def _candidates(
 
     with ExitStack() as hooks, seeded(0):
         for name, part in module.named_modules():
-            if name and not isinstance(part, torch.jit.ScriptModule):
+            if name and not is_scripted(part):
                 hooks.enter_context(part.register_forward_pre_hook(partial(before, name)))
                 hooks.enter_context(part.register_forward_hook(partial(after, name)))
         forward()

@@ -25,6 +25,7 @@ from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
+from fedsim.problems.torch_modules.scripted import is_scripted
 
 __all__: list[str] = []
 
@@ -195,7 +196,7 @@ def _evaluated(flat: FlatModule, batch: Batch) -> Tensor:
 
 def _try_training(flat: FlatModule, call: ModuleCall, batch: Batch) -> None:
     """Compute a gradient of a copy of the module, and raise an error if a part of it would escape the context."""
-    if any(isinstance(part, torch.jit.ScriptModule) for part in flat.module.modules()):
+    if any(is_scripted(part) for part in flat.module.modules()):
         raise RuntimeError("a part of it is TorchScript")
     module = copy_module(flat.module, share_frozen=True)
     other = FlatModule(module, flat.precision, False, flat.loss, flat.changed_buffers, call)

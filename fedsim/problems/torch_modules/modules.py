@@ -17,6 +17,7 @@ from fedsim.core.gpu_errors import SMALLER_MODEL, is_gpu_full
 from fedsim.core.randomness import seeded
 from fedsim.problems.torch_modules.frozen import is_huggingface, shared_weights
 from fedsim.problems.torch_modules.references import deep_copy
+from fedsim.problems.torch_modules.scripted import is_scripted
 
 PRECISIONS = ("float32", "bfloat16")
 """Precisions of forward passes in training. The dtype of parameters and gradients does not change."""
@@ -147,7 +148,7 @@ def copy_with(module: nn.Module, tensors: dict[int, Any], stands_in: bool = Fals
     other: nn.Module
     other, hooks = deep_copy(module, computed_tensors(module) | tensors, parameter_hooks(module), stands_in)
     for part, its_copy in zip(module.modules(), other.modules(), strict=False):
-        if isinstance(part, torch.jit.ScriptModule):  # it ignores the memo, and passes gradients on to the original
+        if is_scripted(part):  # it ignores the memo, and passes gradients on to the original
             for name, each in (*part.named_parameters(recurse=False), *part.named_buffers(recurse=False)):
                 own = getattr(its_copy, name)
                 setattr(its_copy, name, tensors.get(id(each), own.detach().requires_grad_(each.requires_grad)))
@@ -199,7 +200,7 @@ def copy_to_device(module: nn.Module, device: torch.device, remedy: str = SMALLE
             for name, each in list(vars(part).items()):
                 if isinstance(each, torch.device) or (name == "device" and isinstance(each, str)):
                     vars(part)[name] = type(each)(device)
-        if any(isinstance(part, torch.jit.ScriptModule) for part in other.modules()):  # its copy ignores the memo
+        if any(is_scripted(part) for part in other.modules()):  # its copy ignores the memo
             other.to(device)
     except Exception as error:  # user code may raise anything
         if is_gpu_full(error):
