@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import codecs
 import copy
+import re
 from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ import yaml
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
 from fedsim.core.snapshot import read_source
 
@@ -21,6 +23,12 @@ SUFFIXES = (".yaml", ".yml")
 
 MAXIMUM_VALUES = 100_000
 """The largest number of values that the aliases (``*name``) of a file may stand for."""
+
+MAXIMUM_WARNINGS = 10
+"""The largest number of misread values that are named for one file."""
+
+_OTHER_BASE = re.compile(r"[-+]?(0[0_]*[1-7]_*[0-7][0-7_]*|[1-9][\d_]*(:[0-5]?\d)+|\d[\d_]*(:[0-5]?\d)+\.[\d_]*)", re.A)
+"""Numbers in base 8 or 60. Those from 00 to 07 have the same value in base 10."""
 
 
 def decode(content: bytes) -> str:
@@ -55,8 +63,10 @@ def _beginning_of(path: Path) -> bytes:
         return file.read(MAXIMUM_TEXT + 1)
 
 
-def read_settings(path: Path) -> dict[str, Any]:
+def read_settings(path: Path, is_used: bool = True) -> dict[str, Any]:
     """Return the mapping in a yaml file as plain values. References such as ``${seed}`` stay text.
+
+    Values that were probably meant as texts get a warning if the file ``is_used``, and not only searched.
 
     Raises:
         ConfigError: if the file cannot be read; the message names the file and, if possible, the line.
@@ -71,7 +81,25 @@ def read_settings(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{where}: cannot be read as yaml: {what}") from None
     if values is None:
         raise ConfigError(f"{path}: must contain settings as key: value")
+    if is_used:
+        for line in _misread(text)[:MAXIMUM_WARNINGS]:
+            warn_once(f"{path} {line}; to keep it as text, put it in quotes")
     return copy.deepcopy(values)
+
+
+@lru_cache(maxsize=128)
+def _misread(text: str) -> list[str]:
+    """Return a line for each number that YAML 1.1 reads in base 8 or 60, and each key such as ``no``."""
+    lines = []
+    for before, token in pairwise(yaml.scan(text, yaml.SafeLoader)):
+        if not isinstance(token, yaml.ScalarToken) or not token.plain or isinstance(before, yaml.TagToken):
+            continue
+        where, written = f"line {token.start_mark.line + 1}: yaml reads", token.value
+        if _OTHER_BASE.fullmatch(written):
+            lines.append(f"{where} {written} as the number {yaml.safe_load(written)}")
+        elif isinstance(before, yaml.KeyToken) and re.fullmatch("yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF", written):
+            lines.append(f"{where} the key {written} as {str(yaml.safe_load(written)).lower()}")
+    return lines
 
 
 @lru_cache(maxsize=128)
