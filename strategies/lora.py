@@ -170,7 +170,9 @@ class LoRA(Synchronous):
             return {"model.train": "layers", **layers} if freezes else {}
         if given.get("strategy.ranks") is not None or given.get("strategy.merge") == "svd":
             return {} if "local.lr" in given else _rate_for_smallest_rank(given)
-        return {} if is_stable or is_tuned else {"local.lr": 0.03}
+        if is_stable:
+            return {"local.lr": None}
+        return {} if is_tuned else {"local.lr": 0.03}
 
     @property
     def rule(self) -> LowRankSteps:

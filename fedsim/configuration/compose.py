@@ -50,7 +50,7 @@ from fedsim.configuration.overrides import (
     parse,
     sets_value,
 )
-from fedsim.configuration.own_defaults import adapter_overrides, own_default_overrides, with_experiment
+from fedsim.configuration.own_defaults import adapter_overrides, check_own_rate, own_default_overrides, with_experiment
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.errors import ConfigError, UnknownKeyError, warn_once
 from fedsim.core.repeats import keep_for_run, run_warnings
@@ -162,6 +162,8 @@ class Composer:
         is_translated = _translate_old_names(config, {each.key_or_group for each in parsed})
         for line in lines:
             warn_once(line)
+        if not any(is_own_group(each.key_or_group, Path.cwd()) for each in given):  # its file may have a rate
+            check_own_rate({each.key_or_group: each.value() for each in given}, Path.cwd())
         return config, None if is_translated else parsed
 
     def parts(self, overrides: Sequence[str]) -> ChosenParts:

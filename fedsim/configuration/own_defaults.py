@@ -23,17 +23,17 @@ from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
 from fedsim.runs import preset_values
-from fedsim.runs.preparation.own_defaults import choice_class
+from fedsim.runs.preparation.own_defaults import choice_class, new_settings, warn_of_dropped_rate
 
 PRETRAINED = CONFIG_FOLDER / "model/huggingface.yaml"
 
 
-def with_experiment(given: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+def with_experiment(given: Mapping[str, Any], folder: Path, always: bool = False) -> dict[str, Any]:
     """Return a command's values by key, with those of its experiment in place of the key ``experiment``.
 
     So an experiment gets the same defaults as the command that it spells out. Files with a list ``defaults`` are not
     resolved here, because they may include others, and they keep the results of earlier releases. A pretrained model
-    is the exception: it would diverge without its rate.
+    is the exception: it would diverge without its rate. With ``always``, every file that includes no other is resolved.
     """
     name = given.get("experiment")
     path = choice_file("experiment", name.removesuffix(".yaml"), folder) if isinstance(name, str) else None
@@ -44,7 +44,8 @@ def with_experiment(given: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     command = as_command(experiment) | {key: value for key, value in given.items() if key != "experiment"}
     includes = any(not isinstance(each, dict) and each != "_self_" for each in experiment.get("defaults", ()))
     is_plain = "defaults" in experiment and "defaults" not in written
-    return command if is_plain or (command.get("model") == "huggingface" and not includes) else dict(given)
+    always = always or command.get("model") == "huggingface"
+    return command if is_plain or (always and not includes) else dict(given)
 
 
 def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
@@ -74,7 +75,25 @@ def own_default_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
             own = {"problem": own["problem"]}  # the other values suit the strategy's own data
     elif groups - {"partition"}:
         own = {key: value for key, value in own.items() if key.startswith("problem.")}  # these suit any data
-    return [f"{key}={value}" for key, value in own.items() if key not in settings]
+    return [f"{key}={value}" for key, value in new_settings(own, settings).items()]
+
+
+def check_own_rate(given: Mapping[str, Any], folder: Path) -> None:
+    """Warn if the overrides of a run drop its strategy's learning rate, other than by choosing what is trained."""
+    command = with_experiment(given, folder, always=True)
+    path = choice_file("strategy", str(command.get("strategy")), folder)
+    rule = choice_file("local", str(command.get("local", "sgd")), folder)
+    has_reason = {"problem", "experiment", "strategy._target_"} & command.keys() or command.get("rounds") == 0
+    if path is None or rule is None or has_reason or any(key.partition(".")[0] in ("data", "model") for key in command):
+        return
+    target = read_choice("strategy", path).get("_target_")
+    kind: Any = locate(target, "strategy._target_") if isinstance(target, str) else None
+    if hasattr(kind, "own_defaults") and "lr" not in read_choice("local", rule):
+        settings = _given_settings({key: value for key, value in command.items() if key != "local"}, path)
+        own = dict(kind.own_defaults(settings))
+        if {"initial", "experiment"} & with_experiment(given, folder).keys() or _has_own_rule(command):
+            own = {}
+        warn_of_dropped_rate(kind, settings, own, load_choice("local", rule).get("lr"))
 
 
 def adapter_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:

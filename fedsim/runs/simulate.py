@@ -176,6 +176,8 @@ def simulate(
     _check_strategy(strategy, out, resume)
     if problem is None and initial is None:
         problem, clients = apply_own_defaults(strategy, clients)
+    elif problem is None and (stop is None or stop.rounds != 0):
+        apply_own_defaults(strategy, clients, has_initial=True)  # only warns
     if problem is None:
         problem = _default_problem(strategy)
     given = Setup(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import fields
 from importlib import import_module, resources
 from typing import Any
@@ -11,6 +13,7 @@ import yaml
 
 from fedsim.aggregation import PlainStep
 from fedsim.client import LocalSGD
+from fedsim.core.errors import warn_once
 from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem
 from fedsim.strategy import Strategy
@@ -24,12 +27,14 @@ DEFAULT_CLIENTS: int = _NotGiven(100)
 """The default of the argument ``clients``."""
 
 
-def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None, int]:
+def apply_own_defaults(strategy: Strategy, clients: int, has_initial: bool = False) -> tuple[Problem | None, int]:
     """Set the local settings that a strategy brings; return its problem (or None) and the number of clients."""
     if type(strategy).own_defaults.__func__ is Strategy.own_defaults.__func__:  # type: ignore[attr-defined]
         return None, clients  # a user's strategy need not have the attributes that are read below
     given = _given_settings(strategy)
-    own = {key: value for key, value in strategy.own_defaults(given).items() if key not in given}
+    stated = {} if has_initial else strategy.own_defaults(given)
+    warn_of_dropped_rate(type(strategy), given, stated, strategy.jobs["train"].lr)
+    own = new_settings(stated, given)
     of_rules = {key.removeprefix("local."): value for key, value in own.items() if key.startswith("local.")}
     if of_rules:
         strategy.jobs = {job: rule.replace(**of_rules) for job, rule in strategy.jobs.items()}
@@ -38,6 +43,24 @@ def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None
     name = own.get("problem", "classification" if settings else None)
     problem = None if name is None else choice_class("problem", name)(**data, **settings)
     return problem, own.get("clients", clients) if clients is DEFAULT_CLIENTS else clients
+
+
+def new_settings(own: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of a strategy's own defaults that change a run with the ``given`` settings."""
+    return {key: value for key, value in own.items() if key not in given and (key, value) != ("local.lr", None)}
+
+
+def warn_of_dropped_rate(kind: Any, given: Mapping[str, Any], own: Mapping[str, Any], rate: Any) -> None:
+    """Warn if a run has the ``rate`` of its local rule, because its ``own`` defaults lack the strategy's usual one."""
+    usual: Mapping[str, Any] = {}
+    with suppress(KeyError):  # a user's class may rely on the settings in its yaml file
+        usual = kind.own_defaults({})
+    is_dropped = "local.lr" not in {**given, **own} and usual.get("local.lr") not in (None, rate)
+    if is_dropped and usual.get("problem") == own.get("problem"):
+        warn_once(
+            f"{kind.__name__}: its own local.lr={usual['local.lr']} does not apply with your settings, so the run has "
+            f"local.lr={rate} and may diverge; set local.lr"
+        )
 
 
 def choice_class(group: str, name: str) -> Any:
