@@ -24,6 +24,7 @@ from fedsim.configuration.error_texts import first_line
 from fedsim.configuration.model_lists import with_listed_models
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import is_fedsim
 from fedsim.legacy.choices import LATER_CHOICES
 from fedsim.legacy.settings import translate
 
@@ -95,9 +96,12 @@ def resolved(config: DictConfig) -> dict[str, Any]:
         raise ConfigError(first_line(error)) from None
     if "hydra" not in config and HydraConfig.initialized():  # a run of a sweep, which Hydra may have composed
         translate(values, dict(HydraConfig.get().runtime.choices))
-    for group in ("schedule", "selection"):  # some choices have a setting `rounds`, by default that of the run
-        if values.get("rounds") is None and (values.get(group) or {}).get("rounds", 0) is None:
+    for group in ("schedule", "selection", "topology"):  # some choices have `rounds`, by default that of the run
+        section = values.get(group) or {}
+        if group != "topology" and values.get("rounds") is None and section.get("rounds", 0) is None:
             raise ConfigError(f"{group}.rounds=null: must be a whole number >= 1; with rounds=null, it must be given")
+        if section.get("rounds") == 0 != values.get("rounds") and is_fedsim(str(section.get("_target_"))):
+            raise ConfigError(f"{group}.rounds=0: must be a whole number >= 1, unless the run has rounds=0")
     if "model" in values:
         values["model"] = with_listed_models(values["model"], Path.cwd())
     if values.get("group") is None:  # nodes of earlier releases reject the key

@@ -150,6 +150,13 @@ def _checked_milestones(milestones: Any, every: int) -> list[int] | None:
     return [check_int("milestones", each) for each in milestones]
 
 
+def share_of_rounds(round: int, rounds: int) -> float:
+    """Return ``round / rounds`` for a plan that follows the length of the run, which may be 0."""
+    if round and not rounds:
+        raise ConfigError("rounds=0: a schedule of this length only suits a run with rounds=0; give it 1 or more")
+    return round / max(rounds, 1)
+
+
 @with_warmup
 @dataclass
 class LinearDecay(Schedule):
@@ -162,12 +169,12 @@ class LinearDecay(Schedule):
     rounds: int
 
     def __post_init__(self) -> None:
-        self.rounds = check_int("rounds", self.rounds, minimum=1)
+        self.rounds = check_int("rounds", self.rounds)
 
     @override
     @warming_up
     def __call__(self, round: int) -> float:
-        return self.at(min(round / self.rounds, 1.0))
+        return self.at(min(share_of_rounds(round, self.rounds), 1.0))
 
     def at(self, z: float) -> float:
         """Return the factor after the share ``z`` of the rounds, in [0, 1]."""

@@ -589,9 +589,10 @@ class Simulation(RestorableRun):
                 while advance():
                     pass
         self.finish()
-        if self._selects and not self.picks:
+        was_to_train = self.limits.rounds != 0
+        if was_to_train and self._selects and not self.picks:
             logger.warning("the client selection had no effect: %s never calls fed.pick", type(self.strategy).__name__)
-        if not self._version and self.tasks.outcomes:
+        if was_to_train and not self._version and self.tasks.outcomes:
             counts = ", ".join(f"{count} {outcome}" for outcome, count in sorted(self.tasks.outcomes.items()))
             logger.warning("the model has not changed: no server step in %d rounds (tasks: %s)", self.round, counts)
         self.evaluation.evaluate_end()

@@ -24,6 +24,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import Overridable
 from fedsim.federation import Reply
 from fedsim.local_rules import Pacing
+from fedsim.optimizers.schedules import share_of_rounds
 from fedsim.simulation.state import RunState
 
 Integers = NDArray[np.int64]
@@ -262,7 +263,7 @@ class ClientCurriculum(Selection):
     first_share: float = Pacing.first_share
 
     def __post_init__(self) -> None:
-        self.rounds = check_int("rounds", self.rounds, minimum=1)
+        self.rounds = check_int("rounds", self.rounds)
         check_choice("order", self.order, ("easy", "hard", "random"))
         Pacing(self.pacing, self.full_after, self.first_share)  # checks the values
 
@@ -288,7 +289,7 @@ class ClientCurriculum(Selection):
         if len(chosen) < k:
             others = np.setdiff1d(idle, chosen)
             pacing = Pacing(self.pacing, self.full_after, self.first_share)
-            size = max(pacing(len(idle), sim.round / self.rounds), k - len(chosen))
+            size = max(pacing(len(idle), share_of_rounds(sim.round, self.rounds)), k - len(chosen))
             pool = others if size >= len(others) else self._in_order(sim, others)[:size]
             self._pool = pool[sim.randomness("selection: pool", sim.picks).permutation(len(pool))]
             chosen = np.concatenate([chosen, self._pool[: k - len(chosen)]])

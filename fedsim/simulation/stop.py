@@ -18,7 +18,8 @@ class Stop:
     Args:
         rounds: number of rounds. In synchronous methods, a round ends when the server stops waiting for updates, even
             if none has arrived. In asynchronous methods, ``cohort`` received updates are a round, and in methods
-            without a server, one exchange of models is. See :meth:`fedsim.Strategy.rounds`.
+            without a server, one exchange of models is. See :meth:`fedsim.Strategy.rounds`. With 0, the run only
+            evaluates the initial model.
         time_limit: largest virtual time, in seconds.
         updates: number of updates received from clients.
         bytes: number of bytes sent, up and down together.
@@ -38,7 +39,7 @@ class Stop:
 
     def __post_init__(self) -> None:
         checked = {
-            "rounds": check_optional_int("rounds", self.rounds, minimum=1),
+            "rounds": check_optional_int("rounds", self.rounds, minimum=0),
             "time_limit": check_optional_seconds("time_limit", self.time_limit, above=0),
             "updates": check_optional_int("updates", self.updates, minimum=1),
             "bytes": check_optional_int("bytes", self.bytes, minimum=1),

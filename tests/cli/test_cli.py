@@ -359,7 +359,7 @@ WRONG = {
     "~strategy": "strategy: must be given",
     "--bogus": "--bogus: unknown flag",
     "network=dialup": "network=dialup: unknown name, allowed: constant, lognormal, mobile, none, trace",
-    "rounds=-1": "rounds=-1: must be a whole number >= 1",
+    "rounds=-1": "rounds=-1: must be a whole number >= 0",
     "rounds=abc": "rounds=abc: must be a whole number",
     "rounds=1.5": "rounds=1.5: must be a whole number",
     "rounds=null": "rounds: give at least one of",

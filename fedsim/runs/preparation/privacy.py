@@ -88,7 +88,7 @@ def prepare_privacy(sim: Simulation, resumed: Any = None) -> None:
         planned = sim.strategy.updates_at_once(sim) or sim.clients  # nodes with their own data have not connected yet
         chosen = None if privacy.epsilon is None else accountant.privacy.noise_multiplier
         sim.strategy.aggregator = PrivateMean(privacy, planned, sim.channel.noise_source, chosen)
-    if accountant.is_spent():
+    if sim.limits.rounds != 0 and accountant.is_spent():
         least = accountant.noise_for(1 / (1 - privacy.correlation**2), privacy.budget or 0)
         raise ConfigError(
             f"privacy.budget={privacy.budget}: the first update would exceed it; it needs privacy.noise_multiplier="

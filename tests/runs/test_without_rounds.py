@@ -1,0 +1,52 @@
+"""``rounds=0`` evaluates the initial model and trains nothing."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from support.every_strategy import run
+
+import fedsim
+from fedsim.cli.main import main
+from fedsim.optimizers import CosineDecay
+from fedsim.strategies.fedavg import FedAvg
+
+DIGITS = ["data=digits", "model=logistic", "partition=iid", "clients=4", "cohort=4"]
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["fedavg schedule=cosine selection=curriculum", "fedbuff", "fedcompass", "single_merge topology=rising_pull"],
+)
+def test_it_has_the_first_row_of_a_longer_run(words, tmp_path, caplog):
+    tested = run(*words.split(), *DIGITS, "rounds=0", out=tmp_path / "tested")
+    assert not [each for each in caplog.records if each.levelname == "WARNING"]
+    trained = run(*words.split(), *DIGITS, "rounds=1", out=tmp_path / "trained")
+    assert tested.metrics.loss.tolist() == trained.metrics.loss.tolist()[:1]
+    assert (tested.summary["updates"], tested.summary["stopped"]) == (0, "rounds")
+
+
+@pytest.mark.parametrize(
+    "privacy", ["privacy=gaussian privacy.epsilon=3", "privacy=examples privacy.epsilon=3", "privacy=gaussian"]
+)
+def test_an_initial_model_keeps_its_metrics_and_its_epsilon(privacy, tmp_path):
+    words = [*DIGITS, "strategy.weighting=uniform", "local.steps=2", *privacy.split()]
+    trained = run("fedavg", *words, "rounds=2", out=tmp_path / "trained")
+    words += [f"initial={tmp_path / 'trained/model.safetensors'}", "privacy.budget=3"]
+    tested = run("fedavg", *words, "rounds=0", out=tmp_path / "tested")
+    torch.testing.assert_close(tested.model, trained.model, rtol=0, atol=0)
+    for column in ("loss", "epsilon"):
+        assert tested.metrics[column].tolist() == [pytest.approx(trained.metrics[column].iloc[-1], rel=1e-9)]
+
+
+def test_its_folder_is_listed_and_reported(tmp_path, capsys):
+    assert main(["run", *DIGITS, "rounds=0", f"out={tmp_path / 'run'}"]) == 0
+    assert main(["list", str(tmp_path)]) == main(["report", str(tmp_path / "run")]) == 0
+    assert f"{100 * fedsim.load(tmp_path / 'run').metrics.accuracy.item():.1f} %" in capsys.readouterr().out
+
+
+def test_a_schedule_without_rounds_suits_no_other_run():
+    method = FedAvg(fedsim.LocalSGD(schedule=CosineDecay(0)))
+    assert len(fedsim.simulate(method, fedsim.Quadratic(), stop=fedsim.Stop(rounds=0)).metrics) == 1
+    with pytest.raises(fedsim.ConfigError, match="only suits a run with rounds=0"):
+        fedsim.simulate(FedAvg(method.jobs["train"]), fedsim.Quadratic(), stop=fedsim.Stop(rounds=2))
