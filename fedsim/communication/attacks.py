@@ -54,6 +54,8 @@ class Seen(NamedTuple):
     """Number of attackers among them."""
     draw: Draw
     """Random numbers for this vector."""
+    round: int = 0
+    """Number of rounds that were completed when the attacker's task started."""
 
 
 @dataclass(frozen=True, kw_only=True)

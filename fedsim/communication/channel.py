@@ -240,6 +240,7 @@ class Channel:
         update: Mapping[str, Tensor],
         start: Tensor,
         untrained: Mapping[str, Tensor] | None = None,
+        round: int = 0,
     ) -> dict[str, Tensor | Compressed]:
         """Return a client's update as it is sent: after attack, noise and compression.
 
@@ -251,6 +252,7 @@ class Channel:
             start: the start model of the client's task, ``[d]``.
             untrained: result of :meth:`fedsim.LocalSGD.untrained_payload`. Privacy clips the difference from it; see
                 also :meth:`origins`.
+            round: number of rounds that were completed when the task started.
         """
         sent = {name: x - start if name == "model" else x for name, x in update.items()}
         if "model" in sent:
@@ -260,7 +262,7 @@ class Channel:
         untrained = {name: x for name, x in (untrained or {}).items() if name in sent and name not in origins}
         vectors = [name for name, x in sent.items() if self._is_vector(TensorSpec(tuple(x.shape), x.dtype))]
         if client in self.attackers:
-            sent |= {name: self._attacked(client, earlier_tasks, name, sent[name]) for name in vectors}
+            sent |= {name: self._attacked(client, earlier_tasks, round, name, sent[name]) for name in vectors}
         if self.clients_add_noise:
             assert self.accountant is not None  # its settings have the noise that was chosen for `privacy.epsilon`
             changes = {name: sent[name].double() - x for name, x in untrained.items()}
@@ -324,7 +326,7 @@ class Channel:
                 self._keep(received, name, update[name].clone())  # the strategy may change the update
         return update
 
-    def _attacked(self, client: int, earlier_tasks: int, name: str, x: Tensor) -> Tensor:
+    def _attacked(self, client: int, earlier_tasks: int, round: int, name: str, x: Tensor) -> Tensor:
         """Return the vector ``[d]`` that an attacker sends instead of the trained vector ``x [d]``."""
         honest = [update[name] for update in self.honest_updates if name in update]
         seen = Seen(
@@ -334,6 +336,7 @@ class Channel:
             clients=self._clients,
             attackers=len(self.attackers),
             draw=self._randomness(f"attack on {name}", client, earlier_tasks),
+            round=round,
         )
         changed = self.attack.change(seen).to(x.dtype)
         if changed.shape != x.shape:

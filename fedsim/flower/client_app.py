@@ -55,6 +55,7 @@ from fedsim.flower.messages import (
     MIRRORED,
     NOISE,
     NUMBERS,
+    ROUND,
     SAMPLES,
     ClientOffer,
     DeploymentConfig,
@@ -173,18 +174,21 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
     start, extra_tensors = _task_tensors(content, request, learner)
     is_strict = NOT_STRICT not in content.get(CASES, ())
     numbers = _task_numbers(content, learner.jobs[request.job])
+    round = content[ROUND].get("value") if ROUND in content else None  # an attack that needs it must fail, not get 0
     samples = int(learner.problem.samples[request.client])
     if SAMPLES in content and content[SAMPLES].get("value") != samples:
         return RecordDict({SAMPLES: ConfigRecord({"value": samples})})
     with store_for(request, context.state) as store:
         store.resolve(request.accepted, request.undecided, lambda name: is_mirrored(name, learner.jobs.values()))
         store.reconcile(request.state_changes)
-        return _train_with_state(request, start, extra_tensors, learner, store, context.node_config, numbers, is_strict)
+        return _train_with_state(
+            request, start, extra_tensors, learner, store, context.node_config, numbers, is_strict, round
+        )
 
 
 def _train_with_state(
     request: TaskRequest, start: Tensor, extra_tensors: dict[str, Tensor], learner: Learner, store: ClientStore,
-    node_config: Mapping[str, Any], numbers: Numbers, is_strict: bool,
+    node_config: Mapping[str, Any], numbers: Numbers, is_strict: bool, round: Any,
 ) -> RecordDict:  # fmt: skip
     """Train a checked task from the newest state in ``store``, and return the records of the reply."""
     rule = with_numbers(learner.jobs[request.job], numbers)
@@ -213,7 +217,7 @@ def _train_with_state(
         statistics = channel.take_statistics(payload)
         # A server that repeats a task must not get the same noise again, which it could subtract.
         channel.noise_source = Randomness(secrets.randbits(64))
-        encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start, untrained)
+        encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start, untrained, round)
         payload = channel.pack(encoded, statistics)
         store.put_feedback_vectors(channel.feedback_vectors[request.client])
     pause, next_steps = _pause_and_steps(node_config)

@@ -418,6 +418,9 @@ SAMPLES = "samples"
 """The name of a record in a task with ``privacy=examples``, whose ``value`` is the number of examples for which the
 server has counted the task. A node with another number does not train, and replies with its own number alone."""
 
+ROUND = "round"
+"""The name of a record in an attacker's task, whose ``value`` is ``Seen.round``. Servers before 0.13 do not send it."""
+
 NUMBERS = "numbers"
 """The name of a record in a task, whose ``value`` has the changed numbers of the local rule as a JSON object. An empty
 record of this name in a description says that the node reads it."""

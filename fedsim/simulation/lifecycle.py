@@ -523,7 +523,7 @@ class Lifecycle:
             channel: the channel for vectors of this size.
         """
         untrained = self._untrained.get(task.id)
-        encoded = channel.encode_update(task.client, task.earlier_tasks, payload, start, untrained)
+        encoded = channel.encode_update(task.client, task.earlier_tasks, payload, start, untrained, task.round)
         return channel.decode_update(task.client, encoded, start, untrained)
 
     def _fail(self, task: LiveTask, error: TaskError) -> None:

@@ -191,13 +191,16 @@ class Preparation:
                 continue
             if arguments.transfer and sim.channel.handles_updates:
                 task.downloaded = start
+            if sim.channel.attackers:
+                task.round = sim.round
             state = self.client_states.held(client)
             state = {name: x for name, x in state.items() if name not in rule.write_only_state}
             state = state if part is None else part.cut(state)
             numbers = self.rule_changes.numbers[job]
             task.input = TaskInput(
-                task.id, client, earlier_tasks, job, start, message, state, rate, task.steps, numbers=numbers
-            )
+                task.id, client, earlier_tasks, job, start, message, state, rate, task.steps,
+                numbers=numbers, round=task.round,
+            )  # fmt: skip
 
     def _rates(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD) -> list[float]:
         """Return the learning rate of each task."""

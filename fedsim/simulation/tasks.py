@@ -150,6 +150,8 @@ class LiveTask:
     """The end of the server's step, if the task waits for it. A pause before this time delays nothing."""
     timed_examples: float | None = None
     """If time follows from FLOPs: the number of examples whose gradients cost as much as the task."""
+    round: int = 0
+    """Number of rounds that were completed when the task started; only set in runs with attackers."""
 
     def view(self) -> Task:
         """Return the task in the form that strategies get."""

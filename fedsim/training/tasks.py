@@ -39,6 +39,8 @@ class TaskInput:
     """The numbers of the local rule that the strategy has changed since the pool got the rule."""
     is_strict: bool = field(default=True, kw_only=True)
     """False if the run has given up torch's strict mode, see :mod:`fedsim.training.determinism`."""
+    round: int = field(default=0, kw_only=True)
+    """Number of rounds that were completed when the task started; only set in runs with attackers."""
 
 
 class Measurements(NamedTuple):

@@ -202,3 +202,30 @@ def test_the_share_of_attackers_is_exact() -> None:
     for share, expected in [(0.0, 0), (0.2, 20), (1.0, 100)]:
         found = SignFlip(share=share).attackers(100, Randomness(1))
         assert len(np.unique(found)) == expected
+
+
+@pytest.mark.parametrize(("attack", "ids"), [(Scale(clients=[1, 3]), [1, 3]), (Scale(share=0), []), (None, None)])
+def test_the_table_of_clients_marks_the_attackers(attack: Attack | None, ids: list[int] | None) -> None:
+    table = fedsim.simulate(FedAvg(), Quadratic(), stop=Stop(rounds=1), clients=5, attack=attack).clients
+    assert (table.client[table.attacker].tolist() if "attacker" in table else None) == ids
+
+
+class SendsRound(Attack):
+    def change(self, seen: Seen) -> Tensor:
+        return torch.full_like(seen.trained, seen.round)
+
+
+def test_an_attack_sees_the_round_in_which_its_task_started() -> None:
+    class Watches(FedBuff):
+        def on_reply(self, fed: fedsim.Federation, reply: fedsim.Reply) -> None:
+            sent[reply.task.id] = reply["delta"][0].item(), reply.task.version, fed.round
+            super().on_reply(fed, reply)
+
+    def run(**more: Any) -> fedsim.Run:  # a buffer is a round, so that rounds and versions are equal
+        settings = {"stop": Stop(rounds=6), "clients": 8, "cohort": 3, "attack": SendsRound(share=1)}
+        return fedsim.simulate(Watches(buffer_size=3), Quadratic(), **settings, **more)
+
+    sent: dict[int, tuple[float, int, int]] = {}
+    run()
+    assert all(value == started for value, started, _ in sent.values())
+    assert any(value < arrived for value, _, arrived in sent.values())

@@ -245,3 +245,14 @@ def test_what_clients_keep_at_their_nodes_is_what_they_keep_in_the_simulation(tm
         told = [task for order in orders if order["client"] == client for task in order["accepted"]]
         used = run.events[(run.events["client"] == client) & (run.events["outcome"] == "applied")]
         assert set(told) - {-1} | set(member.accepted) == set(used["task"])  # -1 stands for an empty list
+
+
+@pytest.mark.parametrize("attackers", [[1], [0, 1, 2]], ids=["one", "all"])
+def test_a_defence_rejects_the_updates_of_an_attack_that_reads_its_round(tmp_path, attackers):
+    strategy = "strategy=scaffold", "strategy._target_=support.late_attack.NormLimit"
+    attack = "attack=label_flip", "attack._target_=support.late_attack.InOddRounds", f"attack.clients={attackers}"
+    grid = grid_of(tmp_path, *strategy, *attack, "rounds=5")
+    run = deployed(grid)
+    assert run.events.query("client == 1").outcome.tolist()[:5] == ["applied", "rejected"] * 2 + ["applied"]
+    assert run.clients.client[run.clients.attacker].tolist() == attackers
+    assert difference(run.model, simulated(grid, (1.0, 1.0, 1.0)).model) <= 1e-6

@@ -109,8 +109,12 @@ def test_a_resumed_run_has_the_same_bits(tmp_path):
 
 
 def test_an_update_in_a_running_sum_cannot_be_rejected(monkeypatch):
-    class Summing(Defence):
-        aggregate, weights_on_arrival = Defence.aggregate, FedAvg.weights_on_arrival
+    class Summing(FedAvg):
+        weights_on_arrival = FedAvg.weights_on_arrival
+
+        def aggregate(self, fed, replies):
+            fed.reject(replies[0], "outlier")
+            return fed.model
 
     expected = simulate(Defence(RULE)).model
     monkeypatch.setattr("fedsim.simulation.large_models.LARGE_MODEL", 1)

@@ -73,6 +73,7 @@ from fedsim.flower.messages import (
     NUMBERS,
     PEER_MODEL,
     PING,
+    ROUND,
     SAMPLES,
     SERVER,
     TRAIN,
@@ -350,6 +351,8 @@ class NodePool(Pool):
             records[SAMPLES] = ConfigRecord({"value": self._samples[task.client]})
         if not task.is_strict:
             records[CASES] = ConfigRecord({NOT_STRICT: True})
+        if task.client in self.channel.attackers:
+            records[ROUND] = ConfigRecord({"value": task.round})
         if task.numbers:
             records[NUMBERS] = ConfigRecord({"value": json.dumps(dict(task.numbers))})
         self.open_tasks.add(node.id, node.client)

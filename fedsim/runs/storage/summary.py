@@ -102,6 +102,7 @@ def client_table(sim: Simulation) -> pa.Table:
     - ``seconds_per_step``: the time of a local step on its device
     - ``down_bytes_per_second``, ``up_bytes_per_second``: its bandwidths; inf for unlimited
     - ``edge``: with edge servers, the number of its edge, from 0. In ``links``, edge ``e`` has the id ``-2 - e``
+    - ``attacker``: with an attack, whether it is one of the attackers
     - ``tasks``: its rows in ``events``
     - ``applied``: those with the outcome ``applied``
     - ``joules``, ``wasted_joules``: with ``costs=energy``, its energy, and the part in tasks that were not applied
@@ -120,14 +121,16 @@ def client_table(sim: Simulation) -> pa.Table:
     log = sim.tasks.log.table()
     clients = to_numpy(log.column("client"))
     applied = to_numpy(pc.equal(log.column("outcome"), from_values(["applied"], pa.string())[0]))
+    ids = np.arange(sim.clients)
     columns = {
-        "client": np.arange(sim.clients),
+        "client": ids,
         **sim.client_data(),
         **({} if (names := sim.system.compute.device_names()) is None else {"device": names}),
         "seconds_per_step": sim.system.compute.seconds_per_step,
         "down_bytes_per_second": sim.system.network.down_bytes_per_second,
         "up_bytes_per_second": sim.system.network.up_bytes_per_second,
         **({} if sim.edge_of is None else {"edge": SERVER - 1 - sim.edge_of}),
+        **({"attacker": np.isin(ids, list(sim.channel.attackers))} if sim.channel.attack.active else {}),
         "tasks": np.bincount(clients, minlength=sim.clients),
         "applied": np.bincount(clients[applied], minlength=sim.clients),
         **{name: values for account in sim.accounts.all for name, values in account.client_columns(sim).items()},
