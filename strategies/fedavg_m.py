@@ -190,7 +190,8 @@ class FedAvgMomentumVR(FedAvgMomentum):
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set gamma = eta_g eta_l sum_i w_i K_i for x^{t+1}, and continue as FedAvg-M."""
+        model = super().aggregate(fed, replies)
         self.gamma = self.gamma.new_full((1,), self.server_lr * self.rate * mean_steps(replies, self.weighting))
-        return super().aggregate(fed, replies)
+        return model
 
     weights_on_arrival = FedAvg.weights_on_arrival  # delete this if `aggregate` needs more than the mean update

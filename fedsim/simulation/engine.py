@@ -417,6 +417,7 @@ class Simulation(RestorableRun):
         if self._fedsim_is_rejected and reply.task.id in self._fedsim_is_rejected:
             check_rejection(self.strategy, reply)
             self._fedsim_is_rejected[reply.task.id] = True
+            logger.info("rejected the update of client %d, task %d: %s", reply.client, reply.task.id, why)
         self.tasks.reject(reply, why)
 
     @override

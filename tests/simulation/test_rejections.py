@@ -15,8 +15,10 @@ from fedsim.data.partitions import Natural
 from fedsim.devices import Faults
 from fedsim.devices.edge_servers import Edges
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedavg_m import FedAvgMomentumVR
 from fedsim.strategies.feddyn import FedDyn
 from fedsim.strategies.scaffold import Scaffold
+from fedsim.strategies.scaffold_m import ScaffoldMomentumVR
 from fedsim.strategies.spiderboost import SpiderBoost
 
 SITE, Y = torch.arange(80) % 4, torch.arange(80) // 4 % 2
@@ -89,6 +91,27 @@ def test_a_round_in_which_all_are_rejected_counts_and_changes_nothing(caplog):
     torch.testing.assert_close(run.model, simulate(Scaffold(RULE), rounds=2).model, rtol=0, atol=1e-6)
     assert (run.summary["round"], run.summary["version"]) == (3, 2)
     assert "return fed.model if no update is left" in caplog.text
+
+
+@pytest.mark.parametrize("method", [FedAvgMomentumVR, ScaffoldMomentumVR])
+def test_such_a_round_leaves_the_state_of_the_server(method):
+    class Unguarded(Rejects, method):
+        is_bad = RejectsSecondRound.is_bad
+
+    class Skips(method):
+        def aggregate(self, fed, replies):
+            if fed.round != 2:
+                return super().aggregate(fed, replies)
+            for reply in replies:
+                fed.reject(reply, "outlier")
+            return fed.model
+
+    assert hashes(simulate(Unguarded(RULE))) == hashes(simulate(Skips(RULE)))
+
+
+def test_the_log_has_the_reason(tmp_path):
+    simulate(Defence(RULE), out=tmp_path / "run")
+    assert "rejected the update of client 0, task 0: outlier" in (tmp_path / "run/run.log").read_text()
 
 
 def test_an_error_ends_the_run_while_updates_are_left():
