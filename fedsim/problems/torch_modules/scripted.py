@@ -3,6 +3,6 @@
 import torch
 
 
-def is_scripted(module: torch.nn.Module) -> bool:
+def is_scripted(module: object) -> bool:
     """Return whether a module is a result of ``torch.jit.script`` or ``trace``."""
     return isinstance(module, getattr(torch.jit, "ScriptModule", ()))
