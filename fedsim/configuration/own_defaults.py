@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fedsim.client import LocalSGD
 from fedsim.configuration.choices import (
     CONFIG_FOLDER,
     EXECUTION,
@@ -88,12 +89,13 @@ def check_own_rate(given: Mapping[str, Any], folder: Path) -> None:
         return
     target = read_choice("strategy", path).get("_target_")
     kind: Any = locate(target, "strategy._target_") if isinstance(target, str) else None
-    if hasattr(kind, "own_defaults") and "lr" not in read_choice("local", rule):
-        settings = _given_settings({key: value for key, value in command.items() if key != "local"}, path)
-        own = dict(kind.own_defaults(settings))
-        if {"initial", "experiment"} & with_experiment(given, folder).keys() or _has_own_rule(command):
-            own = {}
-        warn_of_dropped_rate(kind, settings, own, load_choice("local", rule).get("lr"))
+    rate, is_own_rule = load_choice("local", rule).get("lr"), _has_own_rule(command)
+    rule_states_rate = is_own_rule and (rate != LocalSGD.lr or "lr" in read_choice("local", rule))
+    if rule_states_rate or not hasattr(kind, "own_defaults"):
+        return
+    settings = _given_settings({key: value for key, value in command.items() if key != "local"}, path)
+    drops_all = is_own_rule or {"initial", "experiment"} & with_experiment(given, folder).keys()
+    warn_of_dropped_rate(kind, settings, {} if drops_all else kind.own_defaults(settings), rate)
 
 
 def adapter_overrides(given: Mapping[str, Any], folder: Path) -> list[str]:
