@@ -34,7 +34,7 @@ defaults:
 seed: 0  # random seed; runs are deterministic: the same configuration and seed give identical results
 clients: 100  # number of clients
 cohort: 10  # clients per round; in asynchronous methods, updates per round and the default concurrency
-rounds: 100  # stop after this many rounds (an asynchronous round is `cohort` updates); null: no limit
+rounds: 100  # stop after this many rounds (an asynchronous round is `cohort` updates); 0 only evaluates; null: no limit
 time_limit: null  # stop after this many virtual seconds
 updates: null  # stop after this many updates received from clients
 bytes: null  # stop after this many bytes sent, up and down together
