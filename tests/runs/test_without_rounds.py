@@ -9,6 +9,7 @@ from support.every_strategy import run
 import fedsim
 from fedsim.cli.main import main
 from fedsim.optimizers import CosineDecay
+from fedsim.simulation.selection import ClientCurriculum
 from fedsim.strategies.fedavg import FedAvg
 
 DIGITS = ["data=digits", "model=logistic", "partition=iid", "clients=4", "cohort=4"]
@@ -50,3 +51,8 @@ def test_a_schedule_without_rounds_suits_no_other_run():
     assert len(fedsim.simulate(method, fedsim.Quadratic(), stop=fedsim.Stop(rounds=0)).metrics) == 1
     with pytest.raises(fedsim.ConfigError, match="only suits a run with rounds=0"):
         fedsim.simulate(FedAvg(method.jobs["train"]), fedsim.Quadratic(), stop=fedsim.Stop(rounds=2))
+
+
+def test_nor_does_a_curriculum_without_rounds():
+    with pytest.raises(fedsim.ConfigError, match="only suits a run with rounds=0"):
+        fedsim.simulate(FedAvg(), fedsim.Quadratic(), selection=ClientCurriculum(0, order="random"))

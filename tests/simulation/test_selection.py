@@ -265,7 +265,7 @@ def test_what_does_not_fit_is_rejected(message: str) -> None:
 
 def test_wrong_settings_are_rejected() -> None:
     for wrong in (
-        partial(PowerOfChoice, 0.5), partial(Oort, exploration=2), partial(ClientCurriculum, 0),
+        partial(PowerOfChoice, 0.5), partial(Oort, exploration=2), partial(ClientCurriculum, -1),
         partial(ClientCurriculum, 9, order="curr"), partial(ClientCurriculum, 9, pacing="cubic"),
     ):  # fmt: skip
         with pytest.raises(ConfigError):
