@@ -21,7 +21,7 @@ import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from statistics import NormalDist
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -39,9 +39,7 @@ from fedsim.problems import Problem
 from fedsim.problems.base import InputGradient, Predict, details_of
 
 
-class Seen(NamedTuple):
-    """What an attacker can use to change one vector of its update. Some strategies' updates have several vectors."""
-
+class _SeenFields(NamedTuple):
     trained: Tensor
     """The vector that the attacker has trained, ``[d]``."""
     honest: Tensor
@@ -54,8 +52,20 @@ class Seen(NamedTuple):
     """Number of attackers among them."""
     draw: Draw
     """Random numbers for this vector."""
+
+
+class Seen(_SeenFields):
+    """What an attacker can use to change one vector of its update. Some strategies' updates have several vectors."""
+
+    # No field of the tuple, because attacks may unpack its six values.
     round: int = 0
     """Number of rounds that were completed when the attacker's task started."""
+
+    def _replace(self, **changes: Any) -> Self:
+        round = changes.pop("round", self.round)
+        changed = super()._replace(**changes)
+        changed.round = round
+        return changed
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -336,8 +336,8 @@ class Channel:
             clients=self._clients,
             attackers=len(self.attackers),
             draw=self._randomness(f"attack on {name}", client, earlier_tasks),
-            round=round,
         )
+        seen.round = round
         changed = self.attack.change(seen).to(x.dtype)
         if changed.shape != x.shape:
             method = f"{type(self.attack).__name__}.change()"

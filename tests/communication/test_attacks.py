@@ -54,6 +54,13 @@ def sent(attack: Attack, honest: Tensor = HONEST) -> Tensor:
     return attack.change(Seen(OWN, honest, STEP, 10, 2, Randomness(0)("attack")))
 
 
+def test_an_attack_can_unpack_six_values_and_pass_on_the_round() -> None:
+    seen = Seen(OWN, HONEST, STEP, 10, 2, Randomness(0)("attack"))
+    seen.round = 7
+    _, _, _, clients, attackers, _ = changed = seen._replace(clients=11)
+    assert (clients, attackers, changed.round) == (11, 2, 7)
+
+
 def test_what_attackers_send() -> None:
     mean, deviation = HONEST.mean(dim=0), HONEST.std(dim=0)
     for attack, expected in [
