@@ -1,0 +1,1 @@
+"""How often the verdict of a study is right, with its tuning included."""
