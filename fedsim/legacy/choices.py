@@ -131,6 +131,7 @@ ADDED_AFTER: dict[str, dict[str, str]] = {
     "0.9.0": {"problem": "step", "topology": "barabasi_albert erdos_renyi random_regular torus watts_strogatz"},
     "0.10.0": {"model": "resnet18 resnet20 vgg11", "optimizer": "torch"},
     "0.11.0": {"strategy": "anarchic"},
+    "0.12.0": {},
 }
 """Names by group, by the last release that lacked them. Until then, a user's file could have such a name. A test
 derives them from ``tests/releases/*/choices.txt``."""

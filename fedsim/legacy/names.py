@@ -576,6 +576,8 @@ _TWELFTH = (
     ("report.formats", "report.writing.pair_files", "ranking_csv"),
 )
 
+_THIRTEENTH: tuple[tuple[str, ...], ...] = ()
+
 
 class Row(NamedTuple):
     """A name or a module that has moved."""
@@ -613,6 +615,7 @@ ROWS = (
     *_rows("aca804af", False, _TENTH),
     *_rows("0e25908a", False, _ELEVENTH),
     *_rows("24b8ca6e", False, _TWELFTH),
+    *_rows("114c2863", False, _THIRTEENTH),
 )
 """The table, the oldest release first."""
 

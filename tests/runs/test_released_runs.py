@@ -39,7 +39,7 @@ starts from the state of its client's update in the buffer."""
 OLD_RULE = dict.fromkeys(("buffered_state", "peers", "python_peers", "gossip", "dpsgd"), ("0.1.0", "0.2.0"))
 """Runs that began with a rule of these releases that is corrected since, so that they differ from new runs."""
 
-SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"}
+SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"}
 """The releases since which the order of sums has not changed."""
 
 
@@ -60,7 +60,7 @@ STORED = [pytest.param(each, name, id=f"{each.name}-{name}") for each in RELEASE
 def release(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder is a copy of the files of a release. A test of one run gets none of the others."""
     name = request.node.callspec.params.get("name")
-    others = {*NAMES, *STUDIES, "sweep", "tokens"} - {name} if name else ()
+    others = {*NAMES, *STUDIES, "raised", "sweep", "tokens"} - {name} if name else ()
     shutil.copytree(unpacked(request.param.name), tmp_path / "release", ignore=lambda *_: others)
     monkeypatch.chdir(tmp_path / "release")
     return request.param
@@ -262,6 +262,16 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
         # A name ends with a hash of all settings, of which a new run may have more.
         (twin,) = Path(f"{name}/stopped", path.parts[2]).glob(f"{path.parent.name.rpartition('_')[0]}_*")
         assert_ends_as_in_its_release(fedsim.load(twin), fedsim.load(path.parent))
+
+
+@pytest.mark.parametrize(("release", "name"), releases_with("raised", "raised"), indirect=["release"])
+def test_a_study_that_was_stopped_while_its_budget_was_raised_goes_on(release: Path, name: str) -> None:
+    result = fedsim.compare("raised.yaml", out="raised/stopped", jobs=1, allow_changes=True)
+    runs = [run for group in result.groups.values() for run in group]
+    assert len(runs) == 4
+    for run in runs:
+        assert "run resumed at" in (run.path / "run.log").read_text()
+        assert_ends_as_in_its_release(run, fedsim.load(f"raised/complete/final/{run.path.name}"))
 
 
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)

@@ -31,10 +31,7 @@ def folder(tmp_path_factory):
     return root
 
 
-@pytest.mark.parametrize(
-    "release",
-    ["1f05eae", "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"],
-)
+@pytest.mark.parametrize("release", ["1f05eae", *(f"0.{minor}.0" for minor in range(1, 13))])
 def test_stored_sweeps_have_the_values_of_their_index(release):
     path = unpacked(release) / "sweep"
     table, index = fedsim.load(path).table, pd.read_parquet(path / "index.parquet")

@@ -95,7 +95,7 @@ def test_a_copy_has_the_same_bits_until_it_is_edited(file, width, copied, caplog
 
 
 @pytest.mark.parametrize("file", METHODS)
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"])
+@pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"])
 def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
     assert bits(method(copied(released(file, release)), file)) == original(file, SMALL)
     assert "direction" not in caplog.text

@@ -14,6 +14,8 @@ names of all choices, ``pages.txt``, the pages of the manual, and the archive ``
 - ``study/complete`` and ``study/stopped``: the ``STUDY``. The stopped one has its tuning and one final run complete,
   the second one stopped, and two not started.
 - ``folds/complete`` and ``folds/stopped``: the same for the study ``FOLDS``; ``pruned`` has ``PRUNED``.
+- ``raised/complete`` and ``raised/stopped``: the study ``RAISED``. The stopped one had a budget of 2 rounds before. Of
+  the copies that continue its runs, one is complete, the second one stopped, and two not started.
 - the inputs of the runs: tables, partitions, graphs, and tiny pretrained models.
 """
 
@@ -53,6 +55,7 @@ from fedsim.optimizers import AdamW, StepDecay, TorchOptimizer
 from fedsim.problems.models import Mlp
 from fedsim.runs.monitoring.tracking import LiveProgress
 from fedsim.runs.provenance.identity import _as_yaml
+from fedsim.runs.storage.recorder import Recorder
 from fedsim.simulation.selection import Oort
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
@@ -154,6 +157,10 @@ COMMANDS = {
     "rmsprop": f"{TABLE} cohort=3 optimizer=torch optimizer.make=torch.optim.RMSprop optimizer.centered=true "
     "local.lr=0.01 local.batch_size=4",
     "momentum": f"{TABLE} cohort=3 local.momentum=0.9 local.batch_size=4",
+    "kept_momentum": f"{TABLE} cohort=3 local.momentum=0.9 local.keep_optimizer=true",
+    "text_switch": f"{TABLE} cohort=3 optimizer=torch optimizer.make=torch.optim.RMSprop optimizer.centered=no "
+    "local.lr=0.01",
+    "anarchic": f"{QUADRATIC} {UNEQUAL} cohort=3 strategy=anarchic",
 }
 """Runs from the command line: the words after ``fedsim run``."""
 
@@ -194,6 +201,8 @@ PRUNED = STUDY | {
 }
 
 STUDIES = {"study": STUDY, "folds": FOLDS, "pruned": PRUNED}
+
+RAISED = STUDY | {"methods": {"FedAvg": {"strategy": "fedavg"}, "FedBuff": STUDY["methods"]["FedBuff"]}}
 
 SWEEP = f"{QUADRATIC} cohort=3 strategy=fedbuff strategy.buffer_size=2"
 
@@ -340,6 +349,23 @@ def make_study(name: str) -> None:
         fedsim.compare(f"{name}.yaml", out=f"{name}/stopped", jobs=1)
 
 
+def make_raised_study(*words: str) -> None:
+    on_instant = Recorder.on_instant
+
+    def stop_second_seed(self: Recorder, sim: Any) -> None:
+        if self.config["seed"] == 1:
+            stop(sim)
+        on_instant(self, sim)
+
+    Path("raised.yaml").write_text(yaml.safe_dump(RAISED, sort_keys=False))
+    command = ["compare", "raised.yaml", "hydra/launcher=basic"]
+    assert main([*command, "out=raised/complete"]) == 0
+    # With a periodic checkpoint, the runs count as long and keep their states.
+    assert main([*command, "rounds=2", "checkpoint.events=2", *words, "out=raised/stopped"]) == 0
+    with mock.patch.object(Recorder, "on_instant", stop_second_seed):
+        assert main([*command, "out=raised/stopped"]) == 128 + signal.SIGTERM
+
+
 def make_inputs() -> None:
     rows = [(row % 5 / 4, row % 7 / 8, row % 3 / 2, int(row % 5 + row % 3 > 3)) for row in range(96)]
     Path("table.csv").write_text("a,b,c,label\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
@@ -378,6 +404,7 @@ def make_runs() -> None:
     stopped_command(f"{SWEEP} seed=1 out=sweep/seed1")
     for name in STUDIES:
         make_study(name)
+    make_raised_study()
     for multirun in Path().glob("**/multirun.yaml"):  # Hydra stores the current folder
         multirun.write_text(multirun.read_text().replace(os.getcwd(), "."))
     for card in Path().glob("**/*pretrained/README.md"):  # peft's empty form
