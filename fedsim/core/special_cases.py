@@ -38,6 +38,9 @@ LOST_PAIRS, SWAPPED_ADAPTER = "lost_pairs", "swapped_adapter"
 TRIED_STATISTICS, SLICED_MASK, EQUAL_GRAPHS = "tried_statistics", "sliced_mask", "equal_graphs"
 """Keys of the manifest of a run that an earlier release has begun with wrong statistics, metrics of masks, or FLOPs."""
 
+CONVERTED_TEXT = "converted_text"
+"""Key of the manifest of a run in which release 0.12.0 has given an optimizer function false for a text such as no."""
+
 HIDDEN_SCHEDULE = "hidden_schedule"
 """Key of the manifest of a run in which release 0.9.0 has called the wrong base class of a schedule."""
 

@@ -34,12 +34,12 @@ def truth_of(value: object) -> bool | None:
     return False if word in ("no", "n", "off", "false", "0", "none") else None
 
 
-def is_switch(make: Any, name: str) -> bool:
-    """Return whether a class or function declares an argument as true or false, by its type or else by its default."""
+def is_switch(make: Any, name: str, by_default: bool = True) -> bool:
+    """Return whether a class or function declares an argument as true or false, by its type or else ``by_default``."""
     if (parameter := inspect.signature(make).parameters.get(name)) is None:
         return False
     if parameter.annotation is parameter.empty:
-        return isinstance(parameter.default, bool)
+        return by_default and isinstance(parameter.default, bool)
     types = set(re.findall(r"\w+", inspect.formatannotation(parameter.annotation)))  # it may be a text
     return types - {"typing", "Optional", "None"} == {"bool"}
 

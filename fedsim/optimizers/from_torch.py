@@ -78,19 +78,25 @@ class TorchOptimizer(Optimizer):
     def _arguments(self) -> dict[str, Any]:
         arguments = {name: value for name, value in own_attributes(self).items() if name != "make"}
         for name, value in arguments.items():  # the attributes stay texts, as in the settings of stored runs
-            if truth_of(value) is False and is_switch(self.make, name):
+            if truth_of(value) is False and is_switch(self.make, name, by_default=inspect.isclass(self.make)):
                 arguments[name] = False
         return arguments
 
-    def _made(self, copies: ModelCopies, parameters: Sequence[nn.Parameter], lr: float) -> list[Any]:
-        """Return new optimizers of the parameters."""
+    def _made(self, copies: ModelCopies, parameters: Sequence[nn.Parameter], lr: float, **changes: Any) -> list[Any]:
+        """Return new optimizers of the parameters. ``changes`` replace arguments."""
         first = list(parameters) if inspect.isclass(self.make) else copies.module_with(parameters)
         accepted = inspect.signature(self.make).parameters
         if "lr" in accepted or _takes_any(accepted):  # it need not be the second, as in timm
-            made = self.make(first, lr=lr, **self._arguments())
+            made = self.make(first, lr=lr, **self._arguments() | changes)
         else:
-            made = self.make(first, lr, **self._arguments())
+            made = self.make(first, lr, **self._arguments() | changes)
         return list(made) if isinstance(made, (list, tuple)) else [made]
+
+
+def texts_for_false(optimizer: TorchOptimizer, *readers: Any) -> dict[str, str]:
+    """Return the texts such as ``no`` that ``make`` gets under the name of a switch of one of the ``readers``."""
+    texts = {name: value for name, value in optimizer._arguments().items() if truth_of(value) is False}
+    return {name: text for name, text in texts.items() if any(is_switch(each, name) for each in readers)}
 
 
 def _takes_any(accepted: Mapping[str, inspect.Parameter]) -> bool:
@@ -118,8 +124,18 @@ class TorchSteps:
     def __init__(self, optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: float) -> None:
         self._parameters = copies.parameters_at(x[0])
         self._sizes = [each.numel() for each in self._parameters]
-        self._optimizers = optimizer._made(copies, self._parameters, lr)
+        self.texts: dict[str, str] = {}
+        """The texts that were given for switches, by name, apart from those such as ``yes``."""
+        try:
+            self._optimizers = optimizer._made(copies, self._parameters, lr)
+        except Exception:  # a constructor may reject what the text switches on, as SGD does nesterov without momentum
+            self.texts = texts_for_false(optimizer, optimizer.make, *torch_optimizers().values())
+            if not self.texts:
+                raise
+            self._optimizers = optimizer._made(copies, self._parameters, lr, **dict.fromkeys(self.texts, False))
         self._check(_setting(optimizer))
+        for each in self._optimizers:
+            self.texts |= _set_switches(each)
         self._lr = torch.tensor(lr, dtype=x.dtype).item()  # rounded like the rates of steps, so that their ratio is 1
         self.rates: list[Any] = [group.get("lr") for group in self._groups()]
         """The rate of each group before it is scaled; None for a group without one."""
@@ -162,12 +178,28 @@ class TorchSteps:
                 self.rates[number] = group["lr"] / factor
 
 
-def _check_switches(made: Any) -> None:
-    """Reject a text that would switch on an option of torch without meaning it, also one that ``make`` passes on."""
-    for kind in set(type(made).__mro__) & set(torch_optimizers().values()):
-        for name, value in (item for group in made.param_groups for item in group.items()):
-            if isinstance(value, str) and value and not truth_of(value) and is_switch(kind, name):
-                raise ConfigError(f"optimizer.{name}={value}: must be true or false")
+def _set_switches(made: Any) -> dict[str, str]:
+    """Replace a text such as ``no`` by false in the switches of torch's optimizer; return these and unclear texts."""
+    texts = {}
+    kinds = set(type(made).__mro__) & set(torch_optimizers().values())
+    for group in [getattr(made, "defaults", {}), *made.param_groups]:
+        for name, value in group.items():
+            if isinstance(value, str) and value and not truth_of(value) and any(is_switch(one, name) for one in kinds):
+                texts[name] = value
+                if truth_of(value) is False:
+                    group[name] = False
+    return texts
+
+
+def _warn_of_texts(optimizer: TorchOptimizer, in_switches: Mapping[str, str]) -> None:
+    for name, text in (texts_for_false(optimizer, optimizer.make) | dict(in_switches)).items():
+        if name not in in_switches:
+            effect = f"{dotted_name(optimizer.make)} gets this as a text, which counts as true"
+        elif truth_of(text) is False:
+            effect = "is a text, and was replaced by false in the optimizer"
+        else:
+            effect = "is a text, which switches this option on"
+        warn_once(f"optimizer.{name}={text}: {effect}; write true or false")
 
 
 def try_steps(optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: float) -> None:
@@ -181,8 +213,7 @@ def try_steps(optimizer: TorchOptimizer, copies: ModelCopies, x: Tensor, lr: flo
         with seeded(0):
             halved = TorchSteps(optimizer, copies, x, lr / 2).rates
             steps = TorchSteps(optimizer, copies, x, lr)
-            for each in steps._optimizers:
-                _check_switches(each)
+            _warn_of_texts(optimizer, steps.texts)
             if lr and steps.rates == halved:
                 warn_once(f"{setting}: no parameter group has a rate that depends on lr, so local.lr has no effect")
             remedy = "take an optimizer whose step() needs no closure, and only dense gradients"

@@ -1,5 +1,6 @@
 """``TorchOptimizer`` makes the steps of a plain loop with the same optimizer."""
 
+import re
 from copy import deepcopy
 from functools import partial
 
@@ -270,13 +271,39 @@ def passing_on(model, lr, **more):
 
 
 @pytest.mark.parametrize(("text", "meant"), [("no", False), ("Off", False), ("false", False), ("yes", True)])
-@pytest.mark.parametrize("make", [optim.RMSprop, partial(with_default, mode="off"), partial(with_type, mode="off")])
-def test_a_text_for_a_switch_means_what_it_says(make, text, meant):
+@pytest.mark.parametrize(
+    "make", [optim.RMSprop, passing_on, partial(with_default, mode="off"), partial(with_type, mode="off")]
+)
+def test_a_text_for_a_switch_means_what_it_says(make, text, meant, caplog):
     done = run(TorchOptimizer(make, centered=text), local={"lr": RATES, "batch_size": None})
     torch.testing.assert_close(done.model, by_loop(partial(passing_on, centered=meant), 1))
+    is_declared = getattr(make, "func", make) in (optim.RMSprop, with_type)
+    assert ("replaced by false" in caplog.text) == ("optimizer." in caplog.text) == (not meant and not is_declared)
 
 
-@pytest.mark.parametrize(("make", "name", "text"), [(optim.Adam, "foreach", "never"), (passing_on, "centered", "no")])
-def test_any_other_text_that_reaches_a_switch_is_rejected(make, name, text):
-    with pytest.raises(ConfigError, match=f"^optimizer.{name}={text}: must be true or false"):
-        run(TorchOptimizer(make, **{name: text}))
+def comparing(model, lr, decay=False):
+    return optim.RMSprop(model.parameters(), lr, weight_decay={False: 0, "off": 0.5}[decay])
+
+
+@pytest.mark.parametrize(
+    ("make", "given", "meant", "warning"),
+    [
+        (comparing, {"decay": "off"}, {"weight_decay": 0.5}, "decay=off: .*comparing gets this as a text"),
+        (optim.RMSprop, {"centered": "maybe"}, {"centered": True}, "centered=maybe: .* switches this option on"),
+        (passing_on, {"centered": "maybe"}, {"centered": True}, "centered=maybe: .* switches this option on"),
+        (passing_on, {"differentiable": "no"}, {}, "differentiable=no: .* replaced by false"),
+    ],
+)
+def test_no_text_is_refused(make, given, meant, warning, caplog):
+    done = run(TorchOptimizer(make, **given), local={"lr": RATES, "batch_size": None})
+    torch.testing.assert_close(done.model, by_loop(partial(passing_on, **meant), 1))
+    assert re.search(warning, caplog.text)
+
+
+def test_a_text_for_false_is_replaced_if_a_constructor_rejects_it(caplog):
+    def make(model, lr, nesterov=False):
+        return optim.SGD(model.parameters(), lr, nesterov=nesterov)
+
+    done = run(TorchOptimizer(make, nesterov="no"), local={"lr": RATES, "batch_size": None})
+    torch.testing.assert_close(done.model, by_loop(make, 1))
+    assert "nesterov=no: is a text, and was replaced by false" in caplog.text

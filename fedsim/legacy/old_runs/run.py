@@ -15,6 +15,7 @@ from fedsim.communication.privacy import Accountant
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.special_cases import (
     BROADCAST,
+    CONVERTED_TEXT,
     EQUAL_GRAPHS,
     HIDDEN_SCHEDULE,
     IGNORED_CLASS,
@@ -28,6 +29,7 @@ from fedsim.core.special_cases import (
 from fedsim.data.batches import tensors_in
 from fedsim.devices.edges import EdgeFile
 from fedsim.legacy.old_runs import bypasses, checkpoints, clock, gossip, schedules
+from fedsim.optimizers.from_torch import TorchOptimizer, texts_for_false
 from fedsim.problems.flops.counter import FlopCounter
 from fedsim.problems.flops.lengths import held_tensors, source
 from fedsim.problems.scoring.metrics import is_of_sklearn
@@ -99,6 +101,10 @@ class OldRun:
         for case in _measures_broken_in_0_10(sim.problem):
             if was_saved_by_0_10 or case in self._run.manifest:
                 entries[case] = True
+        optimizers = [getattr(rule, "optimizer", None) for rule in sim.strategy.jobs.values()]
+        has_texts = any(texts_for_false(each, each.make) for each in optimizers if isinstance(each, TorchOptimizer))
+        if has_texts and began_in(self._run) == (0, 12, 0):
+            entries[CONVERTED_TEXT] = True
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
         known = corrections_since(run)
         for each in known:

@@ -20,6 +20,7 @@ from fedsim.core.special_cases import (
     AWAITED_GOSSIP,
     BROADCAST,
     CHANGED_PENALTY,
+    CONVERTED_TEXT,
     EQUAL_GRAPHS,
     GPU_ROUNDING,
     HIDDEN_SCHEDULE,
@@ -556,6 +557,7 @@ CORRECTIONS = (
     CorrectedResult("0.11.0", lambda run: SLICED_MASK in run.manifest, "metrics took the slices of a mask for labels"),
     CorrectedResult("0.11.0", lambda run: EQUAL_GRAPHS in run.manifest, "graphs of all sizes had the same FLOPs"),
     CorrectedResult("0.12.0", _gave_text_for_false, "a text such as no was true, if it is a torch optimizer's switch"),
+    CorrectedResult("0.13.0", lambda run: CONVERTED_TEXT in run.manifest, "its optimizer function got false for no"),
 )  # fmt: skip
 
 
