@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +27,8 @@ LIMITS = ("rounds", *BUDGETS, "target", "patience")
 
 FINAL_STATE = "final_state"
 """Key of a manifest: True if the run has saved the state at its end. It may have been deleted since."""
+
+_NAME_IN_STUDY = re.compile(r".+_[0-9a-f]{10}(~\d+)?")
 
 
 def cut_short(config: Mapping[str, Any], choices: Any, stopped: Any) -> str | None:
@@ -65,7 +68,12 @@ def has_final_state(run: Run) -> bool:
 
 def awaits_budget(run: Run) -> bool:
     """Return whether a run is a study's copy of a shorter one, which gets its new limits when it is resumed."""
-    return not run.finished and run.manifest.get(FINAL_STATE) is True
+    if run.finished or run.path is None:
+        return False
+    # Up to 0.11.0, copies got no mark. Until they are resumed, their `out` is the folder of the shorter run.
+    folders = {run.path.name, Path(str(run.config.get("out"))).name}
+    is_old_copy = len(folders) == 2 and all(map(_NAME_IN_STUDY.fullmatch, folders))
+    return is_old_copy or run.manifest.get(FINAL_STATE) is True
 
 
 def load_continuable(path: Path) -> Run:
