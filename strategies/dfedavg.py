@@ -84,7 +84,8 @@ class DFedAvg(Peers):
     @override
     def check_federation(self, fed: Federation) -> None:
         super().check_federation(fed)
-        if fed.round_limit is not None and self.merge_from > fed.round_limit:
+        # A run that reads the limit cannot be continued with a larger budget.
+        if self.merge_from and fed.round_limit is not None and self.merge_from > fed.round_limit:
             raise ConfigError(f"strategy.merge_from={self.merge_from}: must be at most rounds={fed.round_limit}")
         if self.merge_from and fed.layout.statistics:
             raise ConfigError(

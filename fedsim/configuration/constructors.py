@@ -239,9 +239,9 @@ def _for_key(found: Any, key: str) -> Any:
 
 def _note_numbers() -> None:
     """Keep the numbers of the user's modules, before a constructor can change them."""
-    from fedsim.runs.provenance.code.module_values import imported_numbers  # needs torch, unlike help texts
+    from fedsim.runs.provenance.code.module_values import imported_values  # needs torch, unlike help texts
 
-    imported_numbers()
+    imported_values()
 
 
 def _raised(error: Exception) -> str:

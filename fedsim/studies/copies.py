@@ -24,14 +24,18 @@ from fedsim.runs.provenance.stored_files import entry_of
 from fedsim.runs.provenance.traits import model_traits
 from fedsim.runs.results import read_mapping
 from fedsim.runs.storage.directory import FROM_BASE
+from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.plan import PlannedRun
 from fedsim.sweeps.inputs import Inputs, Planned
 from fedsim.sweeps.temporary import temporary_folder
 
 __all__: list[str] = []
 
+OTHER_STRINGS = with_python_forms("if these do not affect the results, add --allow-changes", OF_COMPARE)
+"""The end of the only reason of :func:`why_not_copied` that the user can overrule."""
 
-def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs) -> str:
+
+def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs, allow_changes: bool) -> str:
     """Return why a stored run cannot stand for a planned one, apart from their settings; empty if it can."""
     assert stored.path is not None
     if stored.manifest.get("changed_on_resume"):
@@ -52,6 +56,8 @@ def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs) -> str:
         read_mapping(stored.path / "summary.json")
         if stored.finished and not (stored.path / "model.safetensors").exists():
             return "they lack their model"
+        if difference.other_strings and not allow_changes:
+            return f"strings in {', '.join(difference.other_strings)} have changed; {OTHER_STRINGS}"
     except Exception as error:  # the files may have any content, and the user's code may fail for one seed
         return f"they cannot be checked ({error_text(error)})"
     return ""

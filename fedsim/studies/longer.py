@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, print_warning
+from fedsim.runs.grouping.corrections import began_in
 from fedsim.runs.limits import FINAL_STATE, has_final_state
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.provenance.identity import config_sha256, hashed_settings
@@ -17,7 +18,7 @@ from fedsim.runs.provenance.places import without_places
 from fedsim.runs.settings import flat_settings
 from fedsim.runs.storage.checkpoint import is_intact
 from fedsim.runs.storage.directory import FROM_BASE
-from fedsim.studies.copies import copy_run, why_not_copied
+from fedsim.studies.copies import OTHER_STRINGS, copy_run, why_not_copied
 from fedsim.studies.kept_states import release_states
 from fedsim.studies.plan import PlannedRun
 from fedsim.studies.run_cache import RunCache
@@ -46,6 +47,13 @@ def continue_shorter(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCa
         print_warning(f"{folder.name}: {count} of {len(runs)} runs start again: {not_continued(obstacle)}")
 
 
+def announce_other_strings(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache) -> None:
+    """Say ahead of a stage that its runs would continue with ``--allow-changes``, since the tuning may take hours."""
+    for obstacle in sorted({each.obstacle for each in shorter_runs(runs, folder, cache).values()}):
+        if obstacle.endswith(OTHER_STRINGS):
+            print_warning(f"{folder.name}: {not_continued(obstacle)}")
+
+
 def not_continued(obstacle: str) -> str:
     """Return the reason why runs start from the beginning."""
     return f"shorter runs cannot be continued, because {obstacle}"
@@ -60,7 +68,11 @@ def shorter_runs(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache)
         budget = next(key for key in limited_costs() if run.config[key] is not None)
         shorter = [each for each in stored if _is_shorter(each, run, budget) and cache.has_places_of(run, each)]
         for source in sorted(shorter, key=lambda each: (-each.config[budget], _is_copy(each))):
-            obstacle = _obstacle(source, run, budget) or why_not_copied(source, run, cache.inputs) or _lack(source)
+            obstacle = (
+                _obstacle(source, run, budget)
+                or why_not_copied(source, run, cache.inputs, cache.allow_changes)
+                or _lack(source)
+            )
             if not obstacle:
                 found[path] = Shorter(source, "")
                 break
@@ -87,7 +99,6 @@ def _is_shorter(stored: Run, run: PlannedRun, budget: str) -> bool:
 
 def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
     """Return why a shorter run may not be the beginning of a planned one; empty if it is."""
-    manifest = stored.manifest
     if status := pause_status(stored.path):
         return f"they were {status}"
     shortened = {**run.config, budget: stored.config[budget]}
@@ -96,8 +107,8 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
         return f"other settings differ, too ({', '.join(key for key in old | new if old.get(key) != new.get(key))})"
     if stored.setting("privacy.epsilon"):
         return "privacy.epsilon has chosen their noise for the old budget"
-    if budget == "rounds" and manifest.get("own_code") and manifest.get("read_round_limit", True):
-        return "your code may have planned with fed.round_limit"
+    if budget == "rounds" and _may_have_read_limit(stored):
+        return "their strategy may have planned with fed.round_limit"
     try:
         used, stopped = stored.column(limited_costs()[budget].column)[-1], stored.summary.get("stopped")
     except (FedsimError, LookupError):
@@ -107,6 +118,13 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
     if used >= run.config[budget]:
         return "their last round has overshot the new budget"
     return ""
+
+
+def _may_have_read_limit(stored: Run) -> bool:
+    has_own_code = bool(stored.manifest.get("own_code"))
+    if not has_own_code and began_in(stored) < (0, 13):  # included methods have read it without need
+        return False
+    return bool(stored.manifest.get("read_round_limit", has_own_code))
 
 
 def _is_copy(stored: Run) -> bool:

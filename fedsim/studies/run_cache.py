@@ -159,7 +159,7 @@ class RunCache:
         self._planned = [self.inputs.planned(run.config, run.choices) for run in distinct.values()]
         self._code = {name: version for each in self._planned for name, version in each.code.items()}
         self.inputs.forget_data()
-        self._folder, self._allow_changes, self._rerun = folder, allow_changes, plan.rerun
+        self._folder, self.allow_changes, self._rerun = folder, allow_changes, plan.rerun
         self._named_values: set[str] = set()
         self.has_returned = False
         """Whether runs have come back from ``.outdated``, or come from a base."""
@@ -190,7 +190,7 @@ class RunCache:
 
     def update(self) -> None:
         """Set aside the runs of replaced inputs, bring back those of the present inputs, and say so in one line."""
-        if not self._allow_changes:
+        if not self.allow_changes:
             edited = {path: self._replaced_inputs(run) for path, run in self._stored.items()}
             self._exchange({path: names for path, names in edited.items() if names})
 
@@ -282,7 +282,7 @@ class RunCache:
                 continue
             # A run whose inputs are all present ones belongs to another scenario.
             old = {path: names for path, names in changes.items() if not self._has_present_inputs(self._stored[path])}
-            if old and self._allow_changes:
+            if old and self.allow_changes:
                 paths.append(home(next(iter(old))))
                 self.kept.add(paths[-1])
             else:
@@ -313,7 +313,8 @@ class RunCache:
                 if run.config["checkpoint"].get("own_models") and not stored.setting("checkpoint.own_models"):
                     obstacles[path] = "they were made without checkpoint.own_models=true"
                 else:
-                    obstacles[path] = why_not_copied(stored, run, self.inputs) or self._copy(stored, path)
+                    obstacle = why_not_copied(stored, run, self.inputs, self.allow_changes)
+                    obstacles[path] = obstacle or self._copy(stored, path)
         self.inputs.forget_data()
         self._announce_copies(obstacles, stage)
 

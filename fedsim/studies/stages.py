@@ -27,6 +27,7 @@ from fedsim.studies.edits import first_plan, with_marks
 from fedsim.studies.given_file import GivenStudy
 from fedsim.studies.labels import with_labels
 from fedsim.studies.limitations import holding, left_out_notes, unknown_key_warnings
+from fedsim.studies.longer import announce_other_strings
 from fedsim.studies.plan import Plan, PlannedRun
 from fedsim.studies.planner import Planner, chosen_values, final_runs
 from fedsim.studies.result import FINAL, TUNING, StudyResult
@@ -132,6 +133,8 @@ class Stages:
         if given is not None:
             given = given._replace(overrides=[*given.overrides, *self._criterion.overrides()])
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
+        if tuning_runs.placed():
+            announce_other_strings(final.placed(), final.folder, self.cache)
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         caveats = [*caveats, *self._criterion.caveats(tuning)]

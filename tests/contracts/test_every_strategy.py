@@ -45,6 +45,7 @@ def test_a_special_method_learns_and_resumes_with_the_same_bits(name: str, tmp_p
     settings, instants, parts = [*SMALLEST[name], "rounds=6", "eval_every=6"], list[Any](), tmp_path / "parts"
     done = run(name, *settings, out=tmp_path / "whole", observer=instants.append)
     assert improvement(done) > 0.1
+    assert not done.manifest["read_round_limit"]
     assembly = assembled(name, *settings, out=parts)
     assembly.checkpoint = fedsim.CheckpointSchedule(events=len(instants) // 3)
     with pytest.raises(StoppedError):
@@ -62,6 +63,7 @@ def test_a_few_steps_on_the_images_teach_much(name: str, tmp_path: Path) -> None
     done = run(name, *SMALL, *settings, out=tmp_path / "run", observer=runs.append)
     assert done.metrics.accuracy.iloc[0] < 0.3
     assert done.metrics.accuracy.iloc[-1] >= 0.6
+    assert done.manifest["read_round_limit"] == (name == "single_merge")  # then a larger budget cannot continue it
     # Without a call of fed.pick, the setting `selection` has no effect and must be rejected.
     assert ("selection" in runs[0].strategy.unused_settings()) == (not runs[0].picks)
     assert (done.summary["mean_staleness"] == 0) == (name in WAITING)

@@ -19,6 +19,7 @@ from fedsim.runs.grouping.cases import AFTER_BASE
 from fedsim.runs.storage import final_states
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.recorder import Recorder
+from fedsim.strategies.fedavg import FedAvg
 from fedsim.studies.kept_states import keeping_states
 from fedsim.studies.launch import Launch
 from fedsim.sweeps.cluster_run import ClusterRun
@@ -31,6 +32,7 @@ import os
 from fedsim.strategies.fedavg import FedAvg
 
 SCALE = int(os.environ.get("COUNTED_SCALE", 1))
+OPTIONS = {"activation": os.environ.get("COUNTED_TEXT", "relu")}
 
 class Counted(FedAvg):
     def __init__(self, local, seed=0, name="ours"):
@@ -169,6 +171,110 @@ def test_edited_code_and_other_values_in_it_are_not_mixed_with_the_base(rounds, 
     assert_starts_again(ON_BASE, [f"rounds={rounds}"], "scaled", "SCALE", capsys)
     Path("counted.py").write_text(CODE + "\nEDIT = 1")
     assert_starts_again(ON_BASE, [f"rounds={rounds}"], "edited", "the code of counted.py", capsys)
+
+
+@pytest.fixture
+def set_text(monkeypatch):
+    def set_text(text):
+        monkeypatch.setenv("COUNTED_TEXT", text)
+        sys.modules.pop("counted", None)
+
+    return set_text
+
+
+@pytest.mark.parametrize(("study", "out", "rounds"), [(ON_BASE, "new", 4), (ON_BASE, "new", 6), (STUDY, "main", 6)])
+def test_other_strings_prevent_copies_unless_changes_are_allowed(study, out, rounds, set_text, capsys, monkeypatch):
+    compare(STUDY, COSTLY)
+    before, words = states(), [f"rounds={rounds}"]
+    monkeypatch.setattr(final_states, "ALL_STATES", 1)  # so that superseded states would give way
+    set_text("tanh")
+    reason = "strings in counted.py have changed; if these do not affect the results, add --allow-changes"
+    assert_starts_again(study, words, out, reason, capsys)
+    assert states() == before
+    assert not [path for path in Path(out).rglob("*.*") if path.is_file() and b"tanh" in path.read_bytes()]
+    shutil.rmtree(compare(study, *words, out=out).groups["Ours"][0].path)
+    compare(study, *words, out=out, allow_changes=True)
+    assert len(trained()) == rounds - 4
+
+
+@pytest.mark.parametrize(
+    ("lines", "counts"),
+    [
+        ("VALUE = TEXT", True),
+        ("VALUE = [1, TEXT]", True),
+        ("VALUE = {'model': {'activation': TEXT}}", True),
+        ("import argparse; VALUE = argparse.Namespace(activation=TEXT)", True),
+        ("import dataclasses\n@dataclasses.dataclass\nclass Options: activation: str = TEXT", True),
+        ("import pathlib; VALUE = pathlib.Path(TEXT)", True),
+        ("import pathlib; VALUE = [pathlib.Path(TEXT)]", True),
+        ("import enum; VALUE = enum.Enum('Activation', 'relu tanh')[TEXT]", True),
+        ("if TEXT == 'tanh': VALUE = 'new'", True),
+        ("_VALUE = TEXT", False),
+        ("VALUE = {'_out': TEXT}", False),
+    ],
+)
+def test_which_strings_count(lines, counts, set_text):
+    Path("options.py").write_text("import os\n" + lines.replace("TEXT", "os.environ['COUNTED_TEXT']"))
+    Path("counted.py").write_text("import options" + CODE.replace("OPTIONS", "_OPTIONS"))
+    try:
+        set_text("relu")
+        compare(STUDY)
+        set_text("tanh")
+        del sys.modules["options"]
+        (intent,) = compare(ON_BASE, out="new", dry_run=True).runs.values()
+    finally:
+        sys.modules.pop("options", None)
+    assert (intent.action == "start") == ("strings in options.py have" in intent.reason) == counts
+
+
+def test_a_string_that_is_assigned_between_two_calls_counts(capsys):
+    compare(STUDY)
+    sys.modules["counted"].OPTIONS["activation"] = "tanh"
+    assert_starts_again(ON_BASE, [], "new", "strings in counted.py", capsys)
+
+
+def test_other_strings_are_named_before_the_tuning(set_text, capsys):
+    compare(STUDY, COSTLY)
+    set_text("tanh")
+    tuned = {"New": {"strategy": "fedavg", "grid": {"local.lr": [0.01, 0.1]}}}
+    with mock.patch.object(Launch, "__call__", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        compare(ON_BASE | {"methods": tuned}, "rounds=6", out="new")
+    assert "strings in counted.py" in capsys.readouterr().err
+
+
+def test_a_run_goes_on_in_its_own_folder_with_other_strings_but_is_then_no_source(set_text, capsys):
+    with mock.patch.object(Recorder, "finish", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        compare(STUDY, COSTLY)
+    for text in ("tanh", "gelu"):
+        set_text(text)
+        compare(STUDY, COSTLY)
+        assert trained() == []
+        assert "counted" not in capsys.readouterr().err
+    for text in ("relu", "tanh"):
+        set_text(text)
+        assert_starts_again(ON_BASE, [], text, "strings in counted.py", capsys)
+
+
+def test_a_run_without_the_hash_of_its_strings_is_copied(set_text):
+    (run,) = compare(STUDY).groups["Ours"]
+    (run.path / "manifest.json").write_text(json.dumps({k: v for k, v in run.manifest.items() if k != "own_texts"}))
+    set_text("tanh")
+    compare(ON_BASE, out="new")
+    assert trained() == []
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_stopped_run_of_an_included_method_is_continued_unless_it_has_read_its_limit(reads, monkeypatch):
+    def aggregate(self, fed, replies):
+        assert not reads or fed.round_limit
+        return fed.model
+
+    monkeypatch.setattr(FedAvg, "aggregate", aggregate)  # as after an edit in a clone
+    for _ in range(2):  # a resume writes the identity again
+        with mock.patch.object(Recorder, "finish", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            compare(STUDY, COSTLY, "strategy=fedavg")
+        (intent,) = compare(STUDY, "strategy=fedavg", "rounds=6", dry_run=True).runs.values()
+        assert (intent.action == "start") == ("fed.round_limit" in intent.reason) == reads
 
 
 @pytest.mark.parametrize("name", ["..", ".", "metrics.parquet", "manifest.json", "notes"])

@@ -132,6 +132,7 @@ def shorter(tmp_path_factory):
         ("rounds=4 overwrite=true", "manifest", {}, None),
         ("rounds=4", "manifest", {"changed_on_resume": ["code"]}, 2),
         ("rounds=4", "manifest", {"own_code": {"mine.py": "0"}, "read_round_limit": True}, 2),
+        ("rounds=4", "manifest", {"read_round_limit": True}, 2),
         ("rounds=4", "summary", {"stopped": "patience"}, 2),
     ],
 )

@@ -28,6 +28,7 @@ from fedsim.runs.provenance.loaded_data import BASE_DATA, loaded_sha256
 from fedsim.runs.provenance.places import GIVEN_DATA
 from fedsim.runs.provenance.stored_files import (
     PATHS,
+    TEXT_HASHES,
     VALUES,
     CodeVersion,
     code_versions,
@@ -161,6 +162,12 @@ class Difference:
             old, new = entry_of(before, file), entry_of(now, file)
             found |= {name: Change(old.get(name, "unset"), new.get(name, "unset")) for name in {**old, **new}}
         return {name: each for name, each in found.items() if each.before != each.now}
+
+    @property
+    def other_strings(self) -> list[str]:
+        """The user's files whose modules have other strings, which may be flags, but also timestamps."""
+        before, now = (entry_of(each.identity, TEXT_HASHES) for each in (self._old, self._new))
+        return sorted(file for file in before.keys() & now.keys() if before[file] != now[file])
 
     @cached_property
     def has_other_data(self) -> bool:

@@ -23,6 +23,9 @@ PATHS = "own_paths"
 VALUES = "own_values"
 """Key of a command's identity with the numbers in each of the user's modules after its import. Since 0.10.0."""
 
+TEXT_HASHES = "own_texts"
+"""As ``VALUES``, with one hash for the strings of each module; ``mixed`` after a resume with others. Since 0.13.0."""
+
 EARLIER = "earlier_hashes"
 """Key of an identity with the hashes that releases up to 0.9.0 give each definition of a script."""
 

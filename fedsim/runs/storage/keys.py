@@ -17,8 +17,8 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
 - ``read_round_limit``: whether the strategy has read ``fed.round_limit``
 - ``own_code``, ``imported_code``, ``own_statements``: the hashes of the user's source files and of a notebook's
   definitions; of further files that the run has imported; of all these without comments
-- ``own_paths``, ``own_values``: the paths of these files, relative to the working folder; the numbers in their modules
-  after the import
+- ``own_paths``, ``own_values``, ``own_texts``: the paths of these files, relative to the working folder; the numbers in
+  their modules after the import; a hash of 16 bits for the strings of each module
 - ``strategies``: the hashes of the included strategies that the run uses
 - ``earlier_hashes``: those of a notebook's definitions, as releases up to 0.9.0 computed them
 - ``traces``, ``files``: the hashes and the paths of the files that settings name, such as a partition or a graph

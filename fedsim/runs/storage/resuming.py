@@ -19,7 +19,7 @@ from fedsim.runs.provenance.identity import (
 )
 from fedsim.runs.provenance.ingredients import MOST_NAMED, THE_DATA, Difference, Ingredients
 from fedsim.runs.provenance.loaded_data import loaded_sha256
-from fedsim.runs.provenance.stored_files import VALUES
+from fedsim.runs.provenance.stored_files import TEXT_HASHES, VALUES
 from fedsim.runs.results import Run
 from fedsim.runs.settings import settings_view
 from fedsim.runs.storage.directory import resume_command
@@ -76,6 +76,8 @@ def check_resumable(
     kept = {key: old_identity[key] for key in (STARTED_IN, CONTINUED) if key in old_identity}
     if difference.values:  # later commands must go on warning
         kept[VALUES] = old_identity[VALUES]
+    if files := difference.other_strings:  # the run can stand for a new one with neither its old nor its new strings
+        kept[TEXT_HASHES] = identity[TEXT_HASHES] | dict.fromkeys(files, "mixed")
     if settings:
         check_new_limits(stopped, config)
         _warn_of_planned_length(stopped.config, config)

@@ -17,7 +17,7 @@ from fedsim.core.snapshot import current_snapshot, read_source
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import given_definitions, is_given
 from fedsim.runs.provenance.code.imported_files import file_name, files_of_module, imports_of, loaded_files
-from fedsim.runs.provenance.code.module_values import imported_numbers
+from fedsim.runs.provenance.code.module_values import imported_values
 from fedsim.runs.provenance.code.strategy_files import all_strategies, used_strategies
 from fedsim.runs.provenance.named_files import file_sha256, values_sha256
 from fedsim.runs.provenance.stored_files import (
@@ -26,6 +26,7 @@ from fedsim.runs.provenance.stored_files import (
     PATHS,
     STATEMENTS,
     STRATEGIES,
+    TEXT_HASHES,
     VALUES,
     CodeVersion,
     code_versions,
@@ -60,7 +61,7 @@ def code_entries(config: Mapping[str, Any], objects: Sequence[Any]) -> dict[str,
         "code": _fedsim_code() | statements,
         "own_code": {name: each.sha256 for name, each in own.items()},
         **({STATEMENTS: statements, PATHS: _paths_of(files)} if own else {}),
-        **({VALUES: _numbers_of(files)} if files and is_command(config) else {}),
+        **(_value_entries(files) if files and is_command(config) else {}),
         **({EARLIER: {name: " ".join(own[name].earlier) for name in given}} if given else {}),
     }
 
@@ -110,9 +111,13 @@ def own_code(config: Mapping[str, Any], objects: Iterable[Any]) -> dict[str, Cod
     return code_versions(code_entries(config, list(objects)))
 
 
-def _numbers_of(files: Mapping[str, Path]) -> dict[str, dict[str, str]]:
-    numbers, paths = imported_numbers(), {name: os.path.abspath(path) for name, path in files.items()}
-    return {name: numbers[path] for name, path in paths.items() if path in numbers}
+def _value_entries(files: Mapping[str, Path]) -> dict[str, Any]:
+    values, paths = imported_values(), {name: os.path.abspath(path) for name, path in files.items()}
+    found = {name: values[path] for name, path in paths.items() if path in values}
+    return {
+        VALUES: {name: each.numbers for name, each in found.items()},
+        TEXT_HASHES: {name: each.texts_hash for name, each in found.items()},
+    }
 
 
 def _paths_of(files: Mapping[str, Path]) -> dict[str, str]:

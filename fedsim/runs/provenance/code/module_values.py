@@ -10,7 +10,9 @@ import contextlib
 import os
 import reprlib
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum
+from pathlib import PurePath
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -37,11 +39,12 @@ _MOST_VALUES = 200
 
 
 class _Noted(NamedTuple):
-    """The numbers of a module, and what tells its import from a later one."""
+    """The numbers of a module, the hash of its strings, and what tells its import from a later one."""
 
     spec: object
     text: bytes
     numbers: dict[str, str]
+    texts_hash: str
 
 
 _noted: dict[str, _Noted] = {}
@@ -65,19 +68,19 @@ def _disguised(value: Any) -> str:
     return _short(value)
 
 
-def imported_numbers() -> dict[str, dict[str, str]]:
-    """Return the numbers and booleans of each of the user's loaded modules, by the absolute path of its file.
+def imported_values() -> dict[str, _Noted]:
+    """Return the values of each of the user's loaded modules, by the absolute path of its file.
 
     They are those from the first call after its import, so a counter that constructors or runs raise does not change.
     """
-    numbers = {}
+    values = {}
     for path, (name, _) in list(TEXTS.items()):
         if not is_fedsim(name) and (text := imported_text(path)) is not None:
             module, noted = sys.modules[name], _noted.get(path)
             if noted is None or noted.spec is not module.__spec__ or noted.text != text:
-                _noted[path] = _Noted(module.__spec__, text, _numbers_in(module))
-            numbers[path] = _noted[path].numbers
-    return numbers
+                _noted[path] = _Noted(module.__spec__, text, _numbers_in(module), _texts_hash(module))
+            values[path] = _noted[path]
+    return values
 
 
 @contextlib.contextmanager
@@ -91,6 +94,8 @@ def naming_assignments() -> Iterator[None]:
         if (new := _present(path)) and new.spec is old.spec and new.text == old.text:
             keys = [key for key, each in old.numbers.items() if new.numbers.get(key, each) != each]
             assigned[path] = {key: (old.numbers[key], new.numbers[key]) for key in keys}
+            if new.texts_hash != old.texts_hash and path in _noted:  # runs that are trained warn of it, copies do not
+                _noted[path] = _noted[path]._replace(texts_hash=new.texts_hash)
     try:
         yield
     finally:
@@ -109,10 +114,10 @@ def naming_assignments() -> Iterator[None]:
 
 
 def _present(path: str) -> _Noted | None:
-    """Return the present numbers of a user's file; None if it is not imported."""
+    """Return the present values of a user's file; None if it is not imported."""
     if (text := imported_text(path)) is None or is_fedsim(name := TEXTS[path][0]):
         return None
-    return _Noted(sys.modules[name].__spec__, text, _numbers_in(sys.modules[name]))
+    return _Noted(sys.modules[name].__spec__, text, _numbers_in(sys.modules[name]), _texts_hash(sys.modules[name]))
 
 
 def _numbers_in(module: ModuleType) -> dict[str, str]:
@@ -129,6 +134,23 @@ def _numbers_in(module: ModuleType) -> dict[str, str]:
     return numbers
 
 
+def _texts_hash(module: ModuleType) -> str:
+    """Return one hash for all strings of a module. It has only 16 bits, so that it cannot reveal a password."""
+    texts: dict[str, Any] = {}
+    for name, variable in list(vars(module).items()):
+        with contextlib.suppress(Exception):  # as for numbers
+            texts |= {path: each for path, each in _values("", {name: variable}, _as_text) if _has_text(each)}
+    return values_sha256(texts)[:4]
+
+
+def _as_text(value: Any) -> Any:
+    """As :func:`_ordinary`, but with strings for the paths and members of enumerations into which flags are parsed."""
+    kinds = str, PurePath, Enum
+    if type(value) in (list, tuple):
+        return [str(each) if issubclass(type(each), kinds) else each for each in value]
+    return str(value) if issubclass(type(value), kinds) else _ordinary(value)
+
+
 def _has_text(value: Any) -> bool:
     return isinstance(value, str) or (isinstance(value, list | tuple) and any(map(_has_text, value)))
 
@@ -141,18 +163,6 @@ def _short(value: Any) -> str:
     return text
 
 
-def _values(prefix: str, variables: Mapping[Any, Any], depth: int = 3) -> Iterator[tuple[str, Any]]:
-    for key, given in variables.items():
-        if not isinstance(key, str) or key.startswith("_"):  # caches and counters
-            continue
-        value = _ordinary(given)
-        if type(value) in _PLAIN or (type(value) in (list, tuple) and all(type(each) in _PLAIN for each in value)):
-            yield f"{prefix}.{key}", value
-        elif depth > 1 and type(value) is not FunctionType:
-            inner = vars(value) if isinstance(value, type) and is_users(value) else parts_of(value)
-            yield from _values(f"{prefix}.{key}", inner, depth - 1)
-
-
 def _ordinary(value: Any) -> Any:
     """Return a mapping, a list or a number in place of the other forms that configurations have."""
     kind = type(value)  # `isinstance` would see through a proxy
@@ -163,6 +173,20 @@ def _ordinary(value: Any) -> Any:
     if (omegaconf := sys.modules.get("omegaconf")) and issubclass(kind, omegaconf.Container):
         return omegaconf.OmegaConf.to_container(value)  # without resolving it, which would run resolvers
     return value
+
+
+def _values(
+    prefix: str, variables: Mapping[Any, Any], convert: Callable[[Any], Any] = _ordinary, depth: int = 3
+) -> Iterator[tuple[str, Any]]:
+    for key, given in variables.items():
+        if not isinstance(key, str) or key.startswith("_"):  # caches and counters
+            continue
+        value = convert(given)
+        if type(value) in _PLAIN or (type(value) in (list, tuple) and all(type(each) in _PLAIN for each in value)):
+            yield f"{prefix}.{key}", value
+        elif depth > 1 and type(value) is not FunctionType:
+            inner = vars(value) if isinstance(value, type) and is_users(value) else parts_of(value)
+            yield from _values(f"{prefix}.{key}", inner, convert, depth - 1)
 
 
 def lost_value(of_script: Mapping[str, str]) -> str:
