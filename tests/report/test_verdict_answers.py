@@ -113,3 +113,42 @@ def test_the_legend_has_only_the_intervals_of_its_table():
     rows = [["A long label of a method", "not significant", *["16.7 (11.4 to 24.3)"] * 3, "0.80 ± 0.01"]]
     print_verdict([], TextTable("± and (a to b): 95 % confidence interval. Late.", names, rows), file := io.StringIO())
     assert ("±" in file.getvalue(), "\n(a to b): 95 % confidence interval." in file.getvalue()) == (False, True)
+
+
+def test_several_cases_give_the_accuracy_of_their_leaders():
+    lower = {"FedAvg": runs(2 * CLOSE, 0.6), "Ours": runs(FAST, 0.7)}
+    assert "reaches the target first is between 70.0 % and 80.0 % over the last fifth" in verdict(WON, lower)
+
+
+def test_a_study_that_ranks_by_its_metric_says_that_the_initial_model_reaches_the_target_only_if_it_does():
+    texts = [
+        " ".join(report_of_cases([Case(groups=WON, targets=[level], rank_by="late")], lambda _: None).verdict)
+        for level in (0.2, 0.5, 0.9)
+    ]
+    assert [re.findall("the initial model already|no method", each) for each in texts] == [
+        ["the initial model already"], [], ["no method"]
+    ]  # fmt: skip
+
+
+def test_a_significant_ratio_is_not_rounded_to_one():
+    def at(times):
+        columns = {"version": [0, 1, 2], "accuracy": [0.1, 0.1, 0.9]}
+        return [made_up_run(seed=seed, time=[0, time - 1e-4, time], **columns) for seed, time in enumerate(times)]
+
+    text = verdict({"A": at(FAST * (1.0008 + 1e-5 * np.arange(5))), "B": at(1.0 * FAST)})
+    assert "needs 1.00082 times as long" in text
+
+
+def test_a_leader_that_has_diverged_is_named_so_at_once_and_gets_no_advice_on_seeds():
+    def wild(seed):
+        return made_up_run(seed=seed, time=[0.0, 5 + seed, 100], val_accuracy=[0.1, 0.6, 0.1], accuracy=[0.1, 0.6, 0.1],
+                           loss=[2, 1, 1e9], version=[0, 1, 2])  # fmt: skip
+
+    text = verdict({"A": runs([40, 6, 90]), "Wild": list(map(wild, range(3)))})
+    assert re.match("No winner is established: Wild, which has diverged, is ahead .* not significantly ahead", text)
+    assert "new study" not in text
+
+
+def test_the_legend_says_when_a_ratio_lacks_the_seeds_with_which_both_miss():
+    both, either = ({"A": runs([40, 999, 90]), "B": runs(times)} for times in ([30, 999, 50], [999, 30, 50]))
+    assert ["both methods miss" in report(each).overview.heading for each in (both, either)] == [True, False]

@@ -125,11 +125,11 @@ def test_a_label_loses_only_the_capital_of_a_plain_word(label, shown):
 
 @pytest.mark.parametrize(
     ("level", "times", "end"),
-    [(0.5, [MISS], "; no method reaches accuracy >= 0.5."), (0.5, [1], "model already reaches accuracy >= 0.5."),
+    [(0.5, [MISS], "; no method reaches accuracy >= 0.5."), (0.5, [0], "model already reaches accuracy >= 0.5."),
      (None, [MISS], "(3 seeds)."), (0.5, None, "(3 seeds).")],
 )  # fmt: skip
 def test_a_verdict_by_the_metric_says_why_the_target_does_not_decide(level, times, end):
-    others = {"time": by_time(A=times)} if times else {}
+    others = {"time": Ranking(samples({"A": times}))} if times else {}
     first, *_ = sentences(by_accuracy(A=GOOD, B=POOR), "late", target=replace(HALF, level=level), others=others)
     assert first.endswith(end)
 

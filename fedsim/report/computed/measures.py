@@ -111,7 +111,7 @@ def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking], declare
         return "late"
     runs = [run for runs in without_references(comparison.groups).values() for run in runs]
     cost = declared or cost_of_budget(runs)
-    if cost not in ranked or not _can_decide(ranked[cost]):
+    if cost not in ranked or not can_decide(ranked[cost]):
         return "late" if "late" in ranked else None
     if not declared and _rounds_are_fairer(runs, ranked, cost):
         return "rounds"
@@ -126,7 +126,7 @@ def cost_of_budget(runs: Collection[Run]) -> str:
     return max(given, key=lambda cost: stops.count(budgets[cost]), default="time")
 
 
-def _can_decide(ranking: Ranking) -> bool:
+def can_decide(ranking: Ranking) -> bool:
     """Return whether some run reaches the target, and not every initial model does."""
     return bool(ranking.first) and any(each.value for each in _values(ranking.samples.values()))
 

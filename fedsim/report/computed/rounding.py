@@ -31,6 +31,14 @@ def number_text(value: float, sign: str = "") -> str:
     return rounded(value, f"{sign}.{_decimals(float(short), 3)}f")
 
 
+def ratio_texts(value: float, low: float, high: float) -> list[str]:
+    """Return a ratio and the ends of its interval. If that excludes 1, the ratio is not rounded to 1."""
+    decimals = 2
+    if (low > 1 or high < 1) and 1e-6 < abs(value - 1) < 0.005:
+        decimals = _decimals(value - 1, 2)
+    return [f"{each:.{decimals}f}" if 0.0995 <= each < 9.995 else number_text(each) for each in (value, low, high)]
+
+
 def difference_texts(value: float, low: float, high: float, in_points: bool = False) -> list[str]:
     """Return a difference and the ends of its interval with signs, and with two digits of the interval's half-width.
 

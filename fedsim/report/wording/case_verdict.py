@@ -11,7 +11,7 @@ from fedsim.report.wording.gaps import Gap, baseline_text, gap_of, runner_up, tr
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
 from fedsim.report.wording.overview import LAST_FIFTH, goal_text, metric_name, metric_words
 from fedsim.report.wording.sentences import _count, _name, _names, _opening, named_or_counted
-from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, seeds_text
+from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, mean_text, seeds_text
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.paired import FEWEST_SEEDS, Estimate
 from fedsim.runs.grouping.ranking import Ranking
@@ -69,7 +69,7 @@ def _measures(outcomes: Sequence[Outcome]) -> str:
         costs = " or ".join(dict.fromkeys(WORDS[str(each.measure)].word for each in by_cost))
         goal, *others = dict.fromkeys(goal_text(each.comparison.target, each.in_per_cent) for each in by_cost)
         texts.insert(0, f"{costs} to {'the target' if others else goal}")
-    return " or ".join(dict.fromkeys(texts))
+    return ", or in ".join(dict.fromkeys(texts))
 
 
 def _where(found: Sequence[Case], cases: int) -> str:
@@ -159,12 +159,28 @@ def _best_by_metric(outcomes: Sequence[Outcome]) -> Aside:
     by_cost = [each for each in outcomes if has_late_metric(each.rankings, each.measure)]
     clear = [each for each in by_cost if len(each.rankings["late"].first) == 1]
     if all(each.rankings["late"].first == _ranking(each).first for each in clear):
-        return Aside("")
+        return _metric_of_leaders(by_cost)
     clear = [each._replace(measure="late") for each in clear]
     metric = " or ".join(dict.fromkeys(metric_name(each.comparison.target) for each in clear))
     leaders = _leaders(clear, len(outcomes), f"has significantly the best {metric}")
     gaps = _gaps([(each, _ranking(each).order[1]) for each in clear], len(clear), with_interval=False)
     return Aside(f"{LAST_FIFTH.capitalize()}, {leaders}; the next method {gaps}.", ANSWER, brief=f"{leaders}.")
+
+
+def _metric_of_leaders(outcomes: Sequence[Outcome]) -> Aside:
+    """Return the range of the late metric of the methods that lead by a cost; nothing if one has diverged."""
+    means = []
+    for each in outcomes:
+        late, leader = each.rankings["late"], _ranking(each).order[0]
+        if leader not in late.order:
+            return Aside("")
+        means.append((late.estimates[leader].value, mean_text(late, leader, each.in_per_cent)))
+    metrics = {metric_name(each.comparison.target) for each in outcomes}
+    if len(metrics) != 1:
+        return Aside("")
+    (_, least), (_, most) = min(means), max(means)
+    value = least if least == most else f"between {least} and {most}"
+    return Aside(f"The mean {metrics.pop()} of the method that reaches the target first is {value} {LAST_FIFTH}.")
 
 
 def _gaps(behind: Behind, cases: int, with_interval: bool = True) -> str:

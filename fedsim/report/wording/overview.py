@@ -10,7 +10,7 @@ from dataclasses import replace
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, cost_ranking
-from fedsim.report.computed.rounding import NONE, difference_texts, number_text
+from fedsim.report.computed.rounding import NONE, difference_texts, number_text, ratio_texts
 from fedsim.report.computed.targets import Target
 from fedsim.report.wording.tables import TextTable, _interval, _metric, _with_caveats
 from fedsim.runs.grouping.groups import Interval
@@ -185,6 +185,12 @@ def _legend(comparison: Comparison, ranking: Ranking, measure: str, places: Sequ
         parts.append("The target was chosen from the data")
     if any(ranking.reached(label) < len(sample) for label, sample in ranking.samples.items()):
         parts.append(MISSES)
+    others = {label: compared_with(comparison, ranking, label) for label in ranking.order}
+    if any(
+        other and ranking.seeds_in_test(label, other) < ranking.pair(label, other).seeds
+        for label, other in others.items()
+    ):
+        parts.append("A comparison leaves out the seeds with which both methods miss")
     if target.metric != "round":
         parts.append(f"Late: mean {metric_words(comparison)} {last_fifth(comparison)}")
     parts += [f"{place.capitalize()}: {meaning}" for place, meaning in _PLACES.items() if place in places]
@@ -299,7 +305,7 @@ def estimate_texts(ranking: Ranking, estimate: Estimate, in_points: bool = False
     """Return a ratio or a difference, and the ends of its interval."""
     numbers = estimate[:3]
     if ranking.relative:
-        return [f"{each:.2f}" if 0.0995 <= each < 9.995 else number_text(each) for each in numbers]
+        return ratio_texts(*numbers)
     unit = MEGABYTE if ranking.unit == "bytes" else 1
     value, low, high = (100 * each if in_points else each / unit for each in numbers)
     return difference_texts(value, low, high, in_points)

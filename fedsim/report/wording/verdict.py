@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from fedsim.core.warning_kinds import AT_EDGE, by_kind
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.measures import COSTS, OWN, WORDS
+from fedsim.report.computed.measures import COSTS, OWN, WORDS, can_decide
 from fedsim.report.computed.rounding import rounded
 from fedsim.report.wording.caveats import within_sites
 from fedsim.report.wording.gaps import (
@@ -57,7 +57,7 @@ def verdict(
     sentences = _Sentences(comparison, ranked[measure], measure, percent)
     lead = sentences.lead()
     has_target = comparison.target.level is not None and not comparison.target.is_automatic
-    if measure not in COSTS and has_target and "time" in ranked:
+    if measure not in COSTS and has_target and "time" in ranked and not can_decide(ranked["time"]):
         lead += f"; {'the initial model already' if ranked['time'].first else 'no method'} reaches {sentences.goal}"
     metric = comparison.target.metric.removeprefix("val_")
     if (within := within_sites(comparison.groups[sentences.best], metric)) is not None:
@@ -120,6 +120,8 @@ class _Sentences:
     def lead(self) -> str:
         """Return whether a winner is established, which method is ahead, and its close rivals; without a full stop."""
         ranking, best = self.ranking, _name(self.best)
+        if self.best in self.comparison.diverged:
+            best += ", which has diverged,"
         criterion = f"mean {metric_words(self.comparison)} {LAST_FIFTH}"
         if self.measure in COSTS:
             criterion = ranking.name.replace("target", self.goal)
@@ -139,6 +141,8 @@ class _Sentences:
             return f"{text}, but no difference could be tested"
         if close := [label for label in ranking.tied if label not in ranking.untested]:
             return f"{text}, but {whose} lead over {named_or_counted(close)} is not significant"
+        if len(ranking.first) > len(ranking.best):
+            return f"{text}, but not significantly ahead of all others"
         return text
 
     def test(self) -> str:
@@ -205,6 +209,8 @@ class _Sentences:
     def outlook(self) -> str:
         """Return what could establish a winner."""
         ranking, best = self.ranking, self.best
+        if best in self.comparison.diverged:
+            return ""  # its warning has the remedy
         tested = [label for label in ranking.first[1:] if label not in ranking.untested]
         if not tested:
             has_seeds = min(len(ranking.samples[label]) for label in ranking.first) > 1
@@ -235,9 +241,14 @@ class _Sentences:
         return gap_text(self.ranking, other, self.measure, self.percent, with_test and self.ranking.is_tested)
 
     def _mean(self, ranking: Ranking, label: str) -> str:
-        if self.percent and ranking.metric:
-            return f"{rounded(100 * ranking.estimates[label].value, '.1f')} %"
-        return estimate_text(ranking, label).replace("> ", _QUALIFIERS[">"]) + unit_text(ranking)
+        return mean_text(ranking, label, self.percent)
+
+
+def mean_text(ranking: Ranking, label: str, percent: bool) -> str:
+    """Return the mean of a method with its unit, for a sentence."""
+    if percent and ranking.metric:
+        return f"{rounded(100 * ranking.estimates[label].value, '.1f')} %"
+    return estimate_text(ranking, label).replace("> ", _QUALIFIERS[">"]) + unit_text(ranking)
 
 
 def _have(labels: Sequence[str]) -> str:
