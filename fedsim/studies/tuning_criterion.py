@@ -69,7 +69,14 @@ class DefaultCriterion:
         return []
 
     def warnings(self) -> list[str]:
-        """Return a line if the base makes the study use another criterion than it would on its own."""
+        """Return a line if the study's default is that of its base instead of its own, or differs from the base's."""
+        if self._of_base is None or not (self.is_tuned and self._study.has_default_tuning):
+            return []
+        if self._by != self._of_base:
+            return [
+                f"this folder keeps its default tuning.by={self._by}, unlike its base; to tune all methods alike, add "
+                f"tuning.by={self._of_base}"
+            ]
         if self.overrides() != [f"tuning.by={self._of_base}"]:
             return []
         return [

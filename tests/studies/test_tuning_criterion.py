@@ -108,6 +108,8 @@ def test_an_added_method_is_tuned_as_its_baselines_were_until_the_base_is_correc
     fedsim.compare(STUDY, "tuning.by=speed", out="paper")
     result = fedsim.compare({"base": "paper/chosen.yaml", **ADDED}, out="revision")
     assert (result.chosen["Ours"], about_tuning(result.report.warnings)) == (FAST, [])
+    report = fedsim.compare({"base": "paper/chosen.yaml", **ADDED}, out="on_paper").report
+    assert "to tune all methods alike, add tuning.by=speed" in about_tuning(report.warnings)[0]
 
 
 @pytest.mark.usefixtures("trained")
