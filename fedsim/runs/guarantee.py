@@ -54,7 +54,9 @@ class Guarantee:
 
     def describe(self) -> str:
         """Return a text such as ``epsilon 8 (delta 1e-05, noise multiplier 1.2, a client is added or removed)``."""
-        terms = [f"delta {self.delta:g}", f"noise multiplier {self.noise_multiplier:.4g}"]
+        terms = [f"delta {self.delta:g}"]
+        if self.noise_multiplier or math.isinf(self.epsilon):  # otherwise the run has trained nothing
+            terms.append(f"noise multiplier {self.noise_multiplier:.4g}")
         terms += [NEIGHBOURS[self.neighbours]] if self.neighbours else []
         if self.earlier_runs:
             noun = "runs" if self.earlier_runs > 1 else "run"

@@ -169,11 +169,15 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         leaks[examples.CLIENT_METRICS] = True
     leaks |= dict.fromkeys(channel.inherited.not_covered, True)
     if channel.example_accountant is not None:
-        return examples.example_guarantee(sim, channel.example_accountant, leaks)
-    assert accountant is not None
-    privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
-    total, earlier_runs = accountant.epsilon(channel.inherited.releases), len(channel.inherited.releases)
-    return Guarantee(total, privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered, earlier_runs)
+        found = examples.example_guarantee(sim, channel.example_accountant, leaks)
+    else:
+        assert accountant is not None
+        privacy, not_covered = accountant.privacy, tuple(name for name, leaks_data in leaks.items() if leaks_data)
+        total, earlier = accountant.epsilon(channel.inherited.releases), len(channel.inherited.releases)
+        found = Guarantee(total, privacy.delta, accountant.neighbours, privacy.noise_multiplier, not_covered, earlier)
+    if sim.limits.rounds == 0:  # it uses no noise, so the one that it has planned would mislead
+        return replace(found, noise_multiplier=0.0)
+    return found
 
 
 def _may_use_further_uploads(sim: Simulation) -> bool:
@@ -205,7 +209,7 @@ def announce_privacy(sim: Simulation) -> None:
         examples.noise_text(of_examples) if of_examples else f"{guarantee.noise_multiplier:g}",
         guarantee.delta, NEIGHBOURS[guarantee.neighbours],
     )  # fmt: skip
-    if not guarantee.noise_multiplier:  # epsilon is infinite, and promises nothing
+    if not guarantee.noise_multiplier:  # epsilon is infinite and promises nothing, or the run only evaluates
         return
     warn_of_spare_noise(sim)
     if of_examples is not None:
