@@ -178,13 +178,18 @@ class TorchSteps:
                 self.rates[number] = group["lr"] / factor
 
 
+def _is_not_yes(value: object) -> bool:
+    """Return whether a value is a text that Python takes for true, although it does not say so."""
+    return isinstance(value, str) and bool(value) and not truth_of(value)
+
+
 def _set_switches(made: Any) -> dict[str, str]:
     """Replace a text such as ``no`` by false in the switches of torch's optimizer; return these and unclear texts."""
     texts = {}
     kinds = set(type(made).__mro__) & set(torch_optimizers().values())
     for group in [getattr(made, "defaults", {}), *made.param_groups]:
         for name, value in group.items():
-            if isinstance(value, str) and value and not truth_of(value) and any(is_switch(one, name) for one in kinds):
+            if _is_not_yes(value) and any(is_switch(one, name) for one in kinds):
                 texts[name] = value
                 if truth_of(value) is False:
                     group[name] = False
@@ -192,9 +197,11 @@ def _set_switches(made: Any) -> dict[str, str]:
 
 
 def _warn_of_texts(optimizer: TorchOptimizer, in_switches: Mapping[str, str]) -> None:
-    for name, text in (texts_for_false(optimizer, optimizer.make) | dict(in_switches)).items():
+    own = {name: each for name, each in optimizer._arguments().items() if _is_not_yes(each)}
+    own = {name: text for name, text in own.items() if is_switch(optimizer.make, name)}
+    for name, text in (own | dict(in_switches)).items():
         if name not in in_switches:
-            effect = f"{dotted_name(optimizer.make)} gets this as a text, which counts as true"
+            effect = f"{dotted_name(optimizer.make)} gets this as a text, and not as a truth value"
         elif truth_of(text) is False:
             effect = "is a text, and was replaced by false in the optimizer"
         else:

@@ -281,6 +281,10 @@ def test_a_text_for_a_switch_means_what_it_says(make, text, meant, caplog):
     assert ("replaced by false" in caplog.text) == ("optimizer." in caplog.text) == (not meant and not is_declared)
 
 
+def asking(model, lr, decay: bool = False):
+    return optim.RMSprop(model.parameters(), lr, weight_decay=0.5 if decay else 0)
+
+
 def comparing(model, lr, decay=False):
     return optim.RMSprop(model.parameters(), lr, weight_decay={False: 0, "off": 0.5}[decay])
 
@@ -289,6 +293,7 @@ def comparing(model, lr, decay=False):
     ("make", "given", "meant", "warning"),
     [
         (comparing, {"decay": "off"}, {"weight_decay": 0.5}, "decay=off: .*comparing gets this as a text"),
+        (asking, {"decay": "maybe"}, {"weight_decay": 0.5}, "decay=maybe: .*asking gets this as a text"),
         (optim.RMSprop, {"centered": "maybe"}, {"centered": True}, "centered=maybe: .* switches this option on"),
         (passing_on, {"centered": "maybe"}, {"centered": True}, "centered=maybe: .* switches this option on"),
         (passing_on, {"differentiable": "no"}, {}, "differentiable=no: .* replaced by false"),
