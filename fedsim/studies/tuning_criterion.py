@@ -52,6 +52,8 @@ class DefaultCriterion:
         by = study.by
         if study.has_default_tuning:
             by = "late" if study.lacks_target_for(self._by) else self._by
+            if by == "speed" and not self.is_tuned:  # nothing is chosen, but older folders have this in their claims
+                by = "final"
         return replace(study, by=by, stated=study.stated and self.applied_to(study.stated))
 
     def noted_in(self, record: StudyRecord) -> StudyRecord:

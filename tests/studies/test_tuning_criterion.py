@@ -131,3 +131,12 @@ def test_grids_that_are_too_large_only_together_are_rejected():
     assert len(read_study(content, {}).methods) == 2
     with pytest.raises(ConfigError, match="methods: their grids have 15,000 combinations together"):
         read_study(content | {"methods": {"A": grid, "B": grid, "C": {"like": "A"}}}, {})
+
+
+@pytest.mark.usefixtures("trained")
+def test_a_grid_of_one_value_leaves_the_conditions_of_a_claim_as_earlier_releases_recorded_them():
+    methods = {"A": {"grid": {"local.lr": [0.05]}}, "B": {"local.lr": 0.15}}
+    study = STUDY | {"methods": methods, "claims": [{"text": "B wins", "method": "B", "against": "A", "by": "time"}]}
+    fedsim.compare(study, out="out")
+    (conditions,) = json.loads(Path("out", STUDY_RECORD).read_text())["claims"].values()
+    assert "final" in conditions["tuning"]
