@@ -138,4 +138,4 @@ def test_a_study_replaces_its_table(tmp_path: Path) -> None:
         f"| fast | {high:.1f} | {high - low:+.1f} | 1 of 1 | - | {rounds:.2f} | < {rounds / 10:.2f} | 1 of 1 | - |",
         *("", "<!-- end -->", "<!-- alike.csv -->", "", "| other |", "", "<!-- end -->"),
     ]
-    assert list(pd.read_csv(tmp_path / "skewed_tuning.csv").remark.fillna("")) == ["", "chosen"]
+    assert list(pd.read_csv(tmp_path / "skewed_tuning.csv").remark) == ["misses the target", "chosen"]
