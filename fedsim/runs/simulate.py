@@ -174,12 +174,8 @@ def simulate(
     config, choices = without_omegaconf((config, choices))
     _check_execution(checkpoint, tracker, observer)
     _check_strategy(strategy, out, resume)
-    if problem is None and initial is None:
-        problem, clients = apply_own_defaults(strategy, clients)
-    elif problem is None and (stop is None or stop.rounds != 0):
-        apply_own_defaults(strategy, clients, has_initial=True)  # only warns
     if problem is None:
-        problem = _default_problem(strategy)
+        problem, clients = _problem_and_clients(strategy, clients, stop, has_initial=initial is not None)
     given = Setup(
         strategy=strategy, problem=problem, system=system or System(), pool=pool or InlinePool(),
         stop=stop or Stop(rounds=DEFAULT_ROUNDS), seed=seed, clients=clients, cohort=cohort, selection=selection,
@@ -277,6 +273,18 @@ def _check_strategy(strategy: Any, out: object, resume: bool) -> None:
         raise ConfigError(
             f"{out}: cannot be resumed, {strategy.no_checkpoint_reason}; run it again with overwrite=true"
         )
+
+
+def _problem_and_clients(strategy: Strategy, clients: int, stop: Stop | None, has_initial: bool) -> tuple[Problem, int]:
+    """Return the problem and the number of clients of a run that is given no problem."""
+    problem = None
+    if not has_initial:
+        problem, clients = apply_own_defaults(strategy, clients)
+    elif stop is None or stop.rounds != 0:
+        apply_own_defaults(strategy, clients, has_initial=True)  # only warns
+    if problem is None:
+        problem = _default_problem(strategy)
+    return problem, clients
 
 
 def _default_problem(strategy: Strategy) -> Problem:

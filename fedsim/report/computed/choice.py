@@ -319,9 +319,7 @@ def choose(
     if failed := [values_text(each.values) for each in candidates if each.failed]:
         line = f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}"
         warn(Warned(line, "failed tuning runs", severity=len(failed) / len(candidates)))
-    stops = {run.summary.get("stopped") for each in candidates for run in each.runs}
-    counts_work = criterion.by in ("time", "mean", "speed") and criterion.cost in ("time", "joules")
-    if counts_work or stops & {"time_limit", "joules"}:
+    if _depends_on_priced_work(candidates, criterion):
         for line in unpriced_work([each.runs for each in candidates]):
             warn(about(label, line))
     best = min((each for each in candidates if each.runs and not each.failed), key=criterion.rank, default=None)
@@ -338,6 +336,13 @@ def choose(
             edge_warnings.append(str(line))
             warn(line)
     return Choice(candidates, criterion, best, tuple(edge_warnings))
+
+
+def _depends_on_priced_work(candidates: Sequence[Candidate], criterion: Criterion) -> bool:
+    """Return whether the time or the energy of local work enters the scores, or has ended the runs."""
+    if criterion.by in ("time", "mean", "speed") and criterion.cost in ("time", "joules"):
+        return True
+    return any(run.summary.get("stopped") in ("time_limit", "joules") for each in candidates for run in each.runs)
 
 
 def _edges(best: Mapping[str, Any], grids: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, str]:

@@ -208,16 +208,19 @@ class _Sentences:
 
     def outlook(self) -> str:
         """Return what could establish a winner."""
-        ranking, best = self.ranking, self.best
-        if best in self.comparison.diverged:
+        ranking = self.ranking
+        if self.best in self.comparison.diverged:
             return ""  # its warning has the remedy
-        tested = [label for label in ranking.first[1:] if label not in ranking.untested]
-        if not tested:
-            has_seeds = min(len(ranking.samples[label]) for label in ranking.first) > 1
-            if has_seeds and any(ranking.estimates[label].bound for label in ranking.first):
-                return _TOO_MANY_MISSES
-            return MORE_SEEDS
-        rival, *others = tested
+        if tested := [label for label in ranking.first[1:] if label not in ranking.untested]:
+            return self._advice_on_seeds(tested[0], tested[1:])
+        has_seeds = min(len(ranking.samples[label]) for label in ranking.first) > 1
+        if has_seeds and any(ranking.estimates[label].bound for label in ranking.first):
+            return _TOO_MANY_MISSES
+        return MORE_SEEDS
+
+    def _advice_on_seeds(self, rival: str, others: Sequence[str]) -> str:
+        """Return how many seeds would separate the leader from its closest rival, or why more would not help."""
+        ranking, best = self.ranking, self.best
         pair, names = ranking.pair(best, rival), f"{_name(best)} and {_name(rival)}"
         measure = f"mean {metric_name(self.comparison.target)}"
         if self.measure in COSTS:
