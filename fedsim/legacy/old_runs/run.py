@@ -101,9 +101,7 @@ class OldRun:
         for case in _measures_broken_in_0_10(sim.problem):
             if was_saved_by_0_10 or case in self._run.manifest:
                 entries[case] = True
-        optimizers = [getattr(rule, "optimizer", None) for rule in sim.strategy.jobs.values()]
-        has_texts = any(texts_for_false(each, each.make) for each in optimizers if isinstance(each, TorchOptimizer))
-        if has_texts and began_in(self._run) == (0, 12, 0):
+        if began_in(self._run) == (0, 12, 0) and _gives_text_for_false(sim):
             entries[CONVERTED_TEXT] = True
         run = replace(self._run, manifest={**self._run.manifest, **entries}, in_memory={PARAMETERS: size})
         known = corrections_since(run)
@@ -180,6 +178,12 @@ def _absent_from_graphs(sim: Simulation) -> list[str]:
     if not has_weights:
         lacking.append("edge weights")
     return lacking
+
+
+def _gives_text_for_false(sim: Simulation) -> bool:
+    """Return whether an optimizer function gets a text such as ``no``, which 0.12.0 has replaced by false."""
+    optimizers = [getattr(rule, "optimizer", None) for rule in sim.strategy.jobs.values()]
+    return any(texts_for_false(each, each.make) for each in optimizers if isinstance(each, TorchOptimizer))
 
 
 def _measures_broken_in_0_10(problem: object) -> list[str]:
