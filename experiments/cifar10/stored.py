@@ -10,7 +10,7 @@ import pyarrow as pa
 import fedsim
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.runs import Run
-from fedsim.studies.file import read_study
+from fedsim.studies.definition.file import read_study
 
 LABELS = {each.settings["strategy"]: each.label for each in read_study({"base": "cifar10_tuned"}, {}).methods}
 """The label of each strategy, in the order of the study."""

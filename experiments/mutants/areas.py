@@ -7,7 +7,9 @@ from pathlib import Path
 
 AREAS = {
     "tuning": {
-        "fedsim/studies": "longer search stages tuning tuning_seeds",
+        "fedsim/studies/reuse": "longer",
+        "fedsim/studies/running": "search stages tuning",
+        "fedsim/studies/folder": "tuning_seeds",
         "fedsim/report/computed": "best choice",
     },
     "statistics": {
@@ -17,14 +19,14 @@ AREAS = {
     },
     "shared data": {
         "fedsim/data": "folds hashing holding_out",
-        "fedsim/studies": "splits",
+        "fedsim/studies/planning": "splits",
         "fedsim/sweeps": "shared_data",
     },
     "provenance": {
         "fedsim/core": "snapshot",
         "fedsim/runs/provenance": "changes identity ingredients named_files places record stored_files",
         "fedsim/runs/provenance/code": "digest hashes imported_files module_values strategy_files",
-        "fedsim/studies": "run_cache",
+        "fedsim/studies/reuse": "run_cache",
         "fedsim/sweeps": "inputs outdated",
     },
     "privacy": {

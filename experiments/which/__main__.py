@@ -11,7 +11,7 @@ import fedsim
 from experiments.summaries import fill_in
 from experiments.which.measures import MEASURES
 from experiments.which.tables import numbers, summary
-from fedsim.studies.result import StudyResult
+from fedsim.studies.folder.result import StudyResult
 
 FOLDER = Path(__file__).parent
 PAGE = FOLDER / "README.md"

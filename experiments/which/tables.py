@@ -14,7 +14,7 @@ from fedsim.report.wording.overview import cost_text, p_text, pair_text
 from fedsim.runs.grouping.cases import label_in
 from fedsim.runs.grouping.paired import Estimate, Value
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.studies.result import StudyResult
+from fedsim.studies.folder.result import StudyResult
 
 STARS = {"best": "**", "tied": "*", "": ""}
 

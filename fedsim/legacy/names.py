@@ -576,7 +576,20 @@ _TWELFTH = (
     ("report.formats", "report.writing.pair_files", "ranking_csv"),
 )
 
-_THIRTEENTH: tuple[tuple[str, ...], ...] = ()
+_INTO_FOLDERS = {
+    ("studies", "definition"): "base_files base_merge cases claims file imports limitations sections study trust "
+    "tuned_values values variants",
+    ("studies", "planning"): "equal_rows metric plan references replacements splits untuned",
+    ("studies", "folder"): "begun chosen_file edits given_file jobs labels result tuning_seeds unchanged",
+    ("studies", "reuse"): "base_runs copies kept_states longer run_cache",
+    ("studies", "running"): "cluster dry_run launch planner search stage_runs stages tuning",
+}
+
+_THIRTEENTH = tuple(
+    (f"{package}.{name}", f"{package}.{folder}.{name}")
+    for (package, folder), names in _INTO_FOLDERS.items()
+    for name in names.split()
+)
 
 
 class Row(NamedTuple):

@@ -7,7 +7,7 @@ method, and makes the final runs; ``stage_runs`` keeps the runs of each stage. `
 """
 
 from fedsim.studies.command import compare, main
-from fedsim.studies.result import StudyResult
+from fedsim.studies.folder.result import StudyResult
 from fedsim.studies.sweeping import sweep
 
 __all__ = ["StudyResult", "compare", "main", "sweep"]

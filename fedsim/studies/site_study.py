@@ -20,9 +20,9 @@ from fedsim.data.loading import load_and_hash
 from fedsim.data.sites import Sites
 from fedsim.data.tables.folders import find_files
 from fedsim.problems.supervised import Supervised
-from fedsim.studies.study import Study
-from fedsim.studies.trust import WaryComposer
-from fedsim.studies.values import value_text
+from fedsim.studies.definition.study import Study
+from fedsim.studies.definition.trust import WaryComposer
+from fedsim.studies.definition.values import value_text
 
 SITE = re.compile(r"(study[ _-]?)?(site|hospital|cent(er|re)|clinic|institution)([ _-]?(id|name|code))?", re.I)
 """The names of a column with the site of each row."""

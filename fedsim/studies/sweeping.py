@@ -15,8 +15,8 @@ from fedsim.runs.provenance.code.module_values import naming_assignments
 from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
-from fedsim.studies.launch import without_main_script
-from fedsim.studies.values import plain, value_text
+from fedsim.studies.definition.values import plain, value_text
+from fedsim.studies.running.launch import without_main_script
 from fedsim.sweeps.command import dry_sweep, run_sweep
 from fedsim.sweeps.forecast import Forecast
 from fedsim.tables import RunList

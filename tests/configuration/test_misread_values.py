@@ -10,7 +10,7 @@ from fedsim.configuration.compose import compose_run
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.files import yaml_text
 from fedsim.core.repeats import run_warnings
-from fedsim.studies.base_files import with_bases
+from fedsim.studies.definition.base_files import with_bases
 
 
 def warnings_of(text, folder):

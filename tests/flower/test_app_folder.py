@@ -21,8 +21,8 @@ from support import ROOT
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.flower.simulated import FlowerApp
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 EXISTING = ROOT / "experiments" / "flower_existing"
 

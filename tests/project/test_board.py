@@ -25,8 +25,8 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.partitions.base import LabelTable
 from fedsim.problems.convex import LeastSquares
 from fedsim.runs.grouping.groups import Interval
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 

@@ -26,7 +26,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.pool.connection import without_dashboard
-from fedsim.studies.file import Study, read_study
+from fedsim.studies.definition.file import Study, read_study
 
 NOT_RUN = {
     r"pip install .*": "needs a registry; test_wheel.py installs a wheel and a git URL without one",

@@ -11,8 +11,8 @@ import yaml
 from support import ROOT
 
 from fedsim.report.computed.choice import values_text
-from fedsim.studies.file import Study, read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import Study, read_study
+from fedsim.studies.planning.plan import Plan
 
 FILES = [*sorted(ROOT.glob("experiments/*/study.yaml")), ROOT / "experiments/methods/tuning.yaml"]
 

@@ -18,10 +18,10 @@ import fedsim
 from fedsim.problems.convex import LeastSquares
 from fedsim.report.computed.choice import values_text
 from fedsim.strategies.rerce import RERCE
-from fedsim.studies.base_files import with_bases
-from fedsim.studies.cases import cases_of
-from fedsim.studies.file import Study, read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.base_files import with_bases
+from fedsim.studies.definition.cases import cases_of
+from fedsim.studies.definition.file import Study, read_study
+from fedsim.studies.planning.plan import Plan
 
 sys.path.insert(0, str(ROOT))  # experiments/ is not installed
 

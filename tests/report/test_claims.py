@@ -21,7 +21,7 @@ from fedsim.runs.grouping.cases import Case, Claim
 from fedsim.runs.grouping.paired import Value
 from fedsim.runs.grouping.planned import judge
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.studies.file import read_study
+from fedsim.studies.definition.file import read_study
 
 CLAIM = {"text": "Faster", "method": "A", "against": "B", "by": "time"}
 STUDY = {"budget": {"rounds": 1}, "target": 0.5, "methods": {"A": None, "B": None}, "claims": CLAIM}

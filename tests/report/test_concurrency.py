@@ -14,8 +14,8 @@ from fedsim.core.concurrency import Allowance
 from fedsim.devices.network import NoNetwork
 from fedsim.report import make_report
 from fedsim.strategies.fedbuff import FedBuff
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 SMALL = "problem=quadratic", "clients=12", "cohort=2", "rounds=4"
 

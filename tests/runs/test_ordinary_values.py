@@ -17,7 +17,7 @@ from fedsim.runs.provenance.changes import changes
 from fedsim.runs.settings import ABOUT
 from fedsim.runs.storage.serialization import Packer, Restorer
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.studies.values import plain
+from fedsim.studies.definition.values import plain
 
 VALUES = [
     np.float64(0.5), np.float32(0.25), np.int64(3), np.True_, np.str_("a"), Path("x/y"), torch.device("cpu"),

@@ -67,7 +67,7 @@ def test_warnings_with_other_numbers_get_one_further_line(capsys):
 
 def test_the_processes_of_both_stages_of_a_study_print_each_warning_once(capsys, monkeypatch):
     monkeypatch.setattr(logging.root, "handlers", [])
-    monkeypatch.setattr("fedsim.studies.result.StudyResult.write", lambda *_: None)
+    monkeypatch.setattr("fedsim.studies.folder.result.StudyResult.write", lambda *_: None)
     Path("loud.py").write_text(CODE)
     Path("loud.yaml").write_text("_target_: loud.Loud\n")
     Path("parts.json").write_text(json.dumps([[*range(30)], [*range(30, 60)]]))

@@ -6,7 +6,7 @@ import pytest
 
 import fedsim
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
-from fedsim.studies.result import StudyResult
+from fedsim.studies.folder.result import StudyResult
 
 STUDY = {"settings": {"problem": "quadratic"}, "budget": {"rounds": 1}, "seeds": [0], "methods": {"M": {}}}
 RERUN = 'compare(study, "overwrite=true")'

@@ -10,10 +10,10 @@ import yaml
 
 import fedsim
 from fedsim import ConfigError
-from fedsim.studies.base_files import with_bases
-from fedsim.studies.cases import cases_of
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.base_files import with_bases
+from fedsim.studies.definition.cases import cases_of
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 SMALL = {"problem": "quadratic", "clients": 4, "cohort": 2}
 MAIN = {

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 import yaml
 
-import fedsim.studies.run_cache
+import fedsim.studies.reuse.run_cache
 from fedsim.runs.loading import MARKER
 from fedsim.runs.provenance.identity import config_sha256
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
-from fedsim.studies.run_cache import RunCache
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
+from fedsim.studies.reuse.run_cache import RunCache
 
 FOLDER = Path("study")
 
@@ -23,7 +23,7 @@ FOLDER = Path("study")
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(fedsim.studies.run_cache.Index, "write", lambda _: None)
+    monkeypatch.setattr(fedsim.studies.reuse.run_cache.Index, "write", lambda _: None)
     write("a")
 
 

@@ -11,11 +11,11 @@ import yaml
 import fedsim
 from fedsim.cli.main import main
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.studies.chosen_file import chosen_text
 from fedsim.studies.classes import with_classes
-from fedsim.studies.file import read_study
-from fedsim.studies.imports import importing, imports_of
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.definition.imports import importing, imports_of
+from fedsim.studies.folder.chosen_file import chosen_text
+from fedsim.studies.planning.plan import Plan
 
 OURS = """
 from fedsim.strategies.fedavg import FedAvg

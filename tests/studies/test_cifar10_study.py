@@ -23,9 +23,9 @@ from support.scripted import hashes
 import fedsim
 from experiments.cifar10.__main__ import write
 from experiments.cifar10.stored import store, stored_groups
-from fedsim.studies.begun import as_begun
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.folder.begun import as_begun
+from fedsim.studies.planning.plan import Plan
 
 
 @pytest.fixture(autouse=True)

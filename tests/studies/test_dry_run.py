@@ -17,7 +17,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
 from fedsim.studies import StudyResult
-from fedsim.studies.launch import Launch
+from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.members import MemberRunner
 
 OUT = Path("out")

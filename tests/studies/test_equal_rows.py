@@ -7,9 +7,9 @@ import pytest
 import fedsim
 from fedsim.configuration.compose import Composer, compose_run
 from fedsim.core.repeats import run_warnings
-from fedsim.studies.base_files import with_bases
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.base_files import with_bases
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 pytestmark = pytest.mark.filterwarnings("ignore:strategy=.* is deprecated")
 

@@ -3,9 +3,9 @@
 import pytest
 
 import fedsim
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
-from fedsim.studies.trust import check_names
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.definition.trust import check_names
+from fedsim.studies.planning.plan import Plan
 
 SCHEDULES = {"schedule": ["constant", "exponential"], "schedule.factor": [0.9, 0.99]}
 DECAYING = [{"schedule": "exponential", "schedule.factor": each} for each in (0.9, 0.99)]

@@ -15,12 +15,12 @@ from fedsim.cli.main import main
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.report import make_report
-from fedsim.studies.cases import cases_of
 from fedsim.studies.command import INCLUDED, SITES, _study_file
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.cases import cases_of
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
+from fedsim.studies.planning.splits import brought_splits
 from fedsim.studies.site_study import for_the_data
-from fedsim.studies.splits import brought_splits
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ import pytest
 
 import fedsim
 from fedsim.core import files
-from fedsim.studies import jobs
-from fedsim.studies.stages import Stages
+from fedsim.studies.folder import jobs
+from fedsim.studies.running.stages import Stages
 
 
 class WaitsError(Exception):

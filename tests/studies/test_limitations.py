@@ -11,7 +11,7 @@ import yaml
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
-from fedsim.studies.file import read_study
+from fedsim.studies.definition.file import read_study
 
 TEXT = "<script>[bold]Few *digits*[/bold] ${seed}"
 STUDY = {

@@ -20,8 +20,8 @@ from fedsim.runs.storage import final_states
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.recorder import Recorder
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.studies.kept_states import keeping_states
-from fedsim.studies.launch import Launch
+from fedsim.studies.reuse.kept_states import keeping_states
+from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.members import MemberRunner
@@ -64,7 +64,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr("fedsim.report.base.BaseReport.write", lambda *_, **__: None)
-    monkeypatch.setattr("fedsim.studies.result.write_figures", lambda *_, **__: None)
+    monkeypatch.setattr("fedsim.studies.folder.result.write_figures", lambda *_, **__: None)
     monkeypatch.setattr(Launch, "__call__", run_here)
     monkeypatch.setattr(final_states, "LEAST_FREE", 0)
     Path("counted.py").write_text(CODE)
@@ -290,7 +290,7 @@ def test_links_in_the_base_are_not_followed(name, capsys):
 
 def test_an_interrupted_copy_leaves_nothing_and_a_failed_one_is_trained():
     compare(STUDY)
-    with mock.patch("fedsim.studies.copies.sync", side_effect=[None, KeyboardInterrupt, OSError("unreadable")]):
+    with mock.patch("fedsim.studies.reuse.copies.sync", side_effect=[None, KeyboardInterrupt, OSError("unreadable")]):
         with pytest.raises(KeyboardInterrupt):
             compare(ON_BASE, out="new")
         assert not any(Path("new/final").iterdir())

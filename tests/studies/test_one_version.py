@@ -19,9 +19,9 @@ import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete, load_all
 from fedsim.studies import StudyResult
-from fedsim.studies.file import read_study
-from fedsim.studies.launch import Launch, folders_of
-from fedsim.studies.plan import Plan, PlannedRun
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan, PlannedRun
+from fedsim.studies.running.launch import Launch, folders_of
 from fedsim.sweeps.cluster_run import ClusterRun
 from fedsim.sweeps.inputs import Inputs
 from fedsim.sweeps.members import MemberRunner

@@ -21,7 +21,7 @@ from fedsim.runs.grouping.stored_study import StoredStudy
 from fedsim.runs.grouping.study_plan import PLAN_FILE, MethodPlan, StudyPlan
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.runs.listing.plan_table import plan_table
-from fedsim.studies.launch import Launch
+from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.members import MemberRunner
 
 OUT = Path("runs/study")
@@ -46,7 +46,7 @@ def start(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(BaseReport, "write", lambda *_, **__: None)
-    monkeypatch.setattr("fedsim.studies.result.write_figures", lambda *_: None)
+    monkeypatch.setattr("fedsim.studies.folder.result.write_figures", lambda *_: None)
 
     def run(most=None, *words, **changes):
         made = []

@@ -11,8 +11,8 @@ import fedsim
 from fedsim.configuration.included_studies import included_studies
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 from fedsim.studies.site_study import for_the_data
 
 SMALL = {"data": "digits", "clients": 4, "cohort": 2, "partition.minimum": 2}

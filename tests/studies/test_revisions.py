@@ -20,8 +20,8 @@ from fedsim.report import make_report
 from fedsim.runs.grouping.study_record import STUDY_RECORD, StudyRecord
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.studies import StudyResult
-from fedsim.studies.edits import EDITED, first_plan, with_marks
-from fedsim.studies.file import read_study
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.folder.edits import EDITED, first_plan, with_marks
 
 CODE = """from fedsim.strategies.fedbuff import FedBuff
 class Fragile(FedBuff):
@@ -41,7 +41,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr("fedsim.report.base.BaseReport.write", lambda *_, **__: None)
-    monkeypatch.setattr("fedsim.studies.result.write_figures", lambda *_, **__: None)
+    monkeypatch.setattr("fedsim.studies.folder.result.write_figures", lambda *_, **__: None)
     Path("fragile.py").write_text(CODE)
     Path("fragile.yaml").write_text("_target_: fragile.Fragile\n")
     yield

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.runs import is_complete, load_all
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.studies import StudyResult
-from fedsim.studies.launch import Launch
+from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.members import MemberRunner
 
 METHOD = """

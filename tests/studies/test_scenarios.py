@@ -17,9 +17,9 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import Interrupted
 from fedsim.runs import is_complete
 from fedsim.studies import StudyResult
-from fedsim.studies.file import read_study
-from fedsim.studies.launch import Launch, folders_of
-from fedsim.studies.plan import Plan, PlannedRun
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan, PlannedRun
+from fedsim.studies.running.launch import Launch, folders_of
 
 STUDY: dict[str, Any] = {
     "settings": {"problem": "quadratic", "clients": 4, "cohort": 2, "local.steps": 1},

@@ -12,11 +12,11 @@ from support.written_runs import made_up_run
 from fedsim.core.errors import FedsimError
 from fedsim.report.wording.tried import choice_table
 from fedsim.runs.storage.pause import NOT_RESUMABLE, Pause
-from fedsim.studies.cases import cases_of
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import PlannedRun
-from fedsim.studies.study import points_of
-from fedsim.studies.tuning import Tuning
+from fedsim.studies.definition.cases import cases_of
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.definition.study import points_of
+from fedsim.studies.planning.plan import PlannedRun
+from fedsim.studies.running.tuning import Tuning
 
 DIVERGED, UNMEASURED, FAILS, STOPS = math.nan, None, "fails", "stops"
 

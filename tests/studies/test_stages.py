@@ -15,12 +15,12 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import FedsimError
 from fedsim.runs.grouping.study_record import StudyRecord
-from fedsim.studies.file import read_study
-from fedsim.studies.launch import Launch
-from fedsim.studies.longer import continue_shorter
-from fedsim.studies.plan import Plan, PlannedRun
-from fedsim.studies.result import StudyResult
-from fedsim.studies.run_cache import RunCache
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.folder.result import StudyResult
+from fedsim.studies.planning.plan import Plan, PlannedRun
+from fedsim.studies.reuse.longer import continue_shorter
+from fedsim.studies.reuse.run_cache import RunCache
+from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.members import MemberRunner
 
 METHOD = '''

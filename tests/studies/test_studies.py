@@ -21,9 +21,9 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
 from fedsim.runs.grouping.groups import as_groups
-from fedsim.studies.file import read_study
-from fedsim.studies.launch import Launch, folders_of
-from fedsim.studies.plan import Plan, PlannedRun
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan, PlannedRun
+from fedsim.studies.running.launch import Launch, folders_of
 
 RATES = [0.01, 0.1, 30]
 

@@ -14,9 +14,9 @@ import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import Interrupted
 from fedsim.report import make_report
-from fedsim.studies.file import read_study
-from fedsim.studies.result import StudyResult
-from fedsim.studies.search import next_value
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.folder.result import StudyResult
+from fedsim.studies.running.search import next_value
 
 METHOD = '''
 from fedsim.strategies.fedavg import FedAvg

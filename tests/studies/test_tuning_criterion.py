@@ -9,9 +9,9 @@ import fedsim
 from fedsim import ConfigError
 from fedsim.report import make_report
 from fedsim.runs.grouping.study_record import STUDY_RECORD
-from fedsim.studies.file import read_study
-from fedsim.studies.launch import Launch
-from fedsim.studies.result import StudyResult
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.folder.result import StudyResult
+from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.members import MemberRunner
 
 # Local steps bias FedAvg, so the larger rate is faster, but ends further from the solution.
@@ -40,7 +40,7 @@ def trained(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Launch, "__call__", run_here)
     monkeypatch.setattr("fedsim.report.base.BaseReport.write", lambda *_, **__: None)
-    monkeypatch.setattr("fedsim.studies.result.write_figures", lambda *_: None)
+    monkeypatch.setattr("fedsim.studies.folder.result.write_figures", lambda *_: None)
     return folders
 
 

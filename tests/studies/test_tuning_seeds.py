@@ -10,8 +10,8 @@ import fedsim
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.study_record import STUDY_RECORD, StudyRecord
 from fedsim.runs.loading import MARKER
-from fedsim.studies.file import read_study
-from fedsim.studies.tuning_seeds import with_seed_of
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.folder.tuning_seeds import with_seed_of
 
 STUDY = {
     "settings": {"problem": "quadratic", "clients": 4, "cohort": 2},
@@ -78,5 +78,5 @@ def test_an_older_folder_prefers_the_seed_of_its_reported_runs(tmp_path, monkeyp
         write_run(tmp_path / "tuning" / str(seed), seed=seed)
     assert seeds_in(tmp_path, seeds=[700]) == ([501], [])
     reported = [Case(groups={"M": [made_up_run(seed=300, loss=[1])]})]
-    monkeypatch.setattr("fedsim.studies.tuning_seeds.listed_cases", lambda *_, **__: reported)
+    monkeypatch.setattr("fedsim.studies.folder.tuning_seeds.listed_cases", lambda *_, **__: reported)
     assert seeds_in(tmp_path, seeds=[0]) == ([301], [])

@@ -9,9 +9,9 @@ import yaml
 
 import fedsim
 from fedsim import ConfigError
-from fedsim.studies.base_files import with_bases
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.base_files import with_bases
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 SMALL = {"settings": {"problem": "quadratic", "clients": 4, "cohort": 2}, "budget": {"rounds": 2}, "seeds": [0]}
 OURS = {"strategy": "fedprox", "local.prox": 0.5}

@@ -11,8 +11,8 @@ import fedsim
 from fedsim.report import make_report
 from fedsim.report.computed.rounding import rounded
 from fedsim.strategies import fedavg
-from fedsim.studies.file import read_study
-from fedsim.studies.plan import Plan
+from fedsim.studies.definition.file import read_study
+from fedsim.studies.planning.plan import Plan
 
 SMALL = {"problem": "quadratic", "clients": 4, "cohort": 2}
 

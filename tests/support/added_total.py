@@ -31,7 +31,7 @@ def main() -> None:
     from fedsim.simulation.opening import ACCOUNTS
     from fedsim.strategies.dpsgd import DPSGD
     from fedsim.strategies.fedavg import FedAvg
-    from fedsim.studies.sections import _budget
+    from fedsim.studies.definition.sections import _budget
 
     @dataclass(frozen=True)
     class Stop(fedsim.Stop):

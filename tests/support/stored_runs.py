@@ -65,7 +65,7 @@ from fedsim.strategies.fedproto import FedProto
 from fedsim.strategies.heterofl import HeteroFL
 from fedsim.strategies.hierfavg import HierFAVG
 from fedsim.strategies.scaffold import Scaffold
-from fedsim.studies.launch import Launch
+from fedsim.studies.launch import Launch  # the old path, because earlier releases import this file
 from support import carrying_method, corrected_method, given_method, own_method, own_networks, own_training, text_tasks
 from support.releases import ARCHIVE, pack
 

@@ -23,7 +23,7 @@ from fedsim.core.files import lock_file
 from fedsim.pool import connection
 from fedsim.runs.provenance.code.module_values import lost_value, module_values
 from fedsim.runs.status import statuses_of
-from fedsim.studies.result import StudyResult
+from fedsim.studies.folder.result import StudyResult
 from fedsim.sweeps import cluster, node_run
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.members import MemberRunner

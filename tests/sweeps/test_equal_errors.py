@@ -60,7 +60,7 @@ def test_a_sweep_shows_each_error_once_and_recommends_no_report(capsys: Any) -> 
 
 @pytest.mark.parametrize("launcher", ["fedsim", "basic"])
 def test_a_study_counts_an_error_over_its_stages(launcher: str, capsys: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr("fedsim.studies.result.StudyResult.write", lambda *_: None)
+    monkeypatch.setattr("fedsim.studies.folder.result.StudyResult.write", lambda *_: None)
     methods = {"A": {"grid": {"local.steps": [1, 4]}}, "B": {"local.steps": 1}}
     study = {"methods": methods, "budget": {"rounds": 1}, "seeds": [0, 1], "tuning": {"seeds": [5]}}
     fedsim.compare(study, *WORDS, "strategy=buggy", f"hydra/launcher={launcher}")

@@ -1,0 +1,1 @@
+"""Turns a ``Study`` into the configurations of its runs, and checks them before the first one starts."""

@@ -1,0 +1,417 @@
+"""The stored runs of a study as a cache: a planned run gets the stored one that is made of the same content.
+
+This module chooses the folders, moves runs between the stages and ``.outdated``, and takes runs from the bases.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from typing_extensions import override
+
+from fedsim.runs import Run, load
+from fedsim.runs.limits import awaits_budget
+from fedsim.runs.loading import Warn, print_warning
+from fedsim.runs.provenance.code.given_code import is_given
+from fedsim.runs.provenance.identity import config_sha256
+from fedsim.runs.provenance.ingredients import Change, Difference, Identity, Ingredients, State, warn_of_values
+from fedsim.runs.provenance.loaded_data import loaded_sha256
+from fedsim.runs.provenance.places import DATA_PATHS, GIVEN_DATA, known_content, places_of, without_places
+from fedsim.runs.provenance.stored_files import CodeVersion, code_versions, file_hashes, stored_files, strategy_hashes
+from fedsim.runs.storage.recompute import home
+from fedsim.studies.folder.result import FINAL, TUNING
+from fedsim.studies.planning.plan import Plan, PlannedRun
+from fedsim.studies.reuse.base_runs import base_runs
+from fedsim.studies.reuse.copies import copy_run, why_not_copied
+from fedsim.sweeps.checks import RunChecks
+from fedsim.sweeps.index import Index
+from fedsim.sweeps.inputs import DATA_KEYS, Planned
+from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.outdated import (
+    OUTDATED,
+    announce,
+    bring_back,
+    describe,
+    earlier_runs,
+    is_written,
+    readable_runs,
+    runs_text,
+    set_aside,
+)
+
+__all__: list[str] = []
+
+
+def _settings_key(config: Mapping[str, Any], choices: Mapping[str, Any]) -> str:
+    """Return a key that is equal for runs whose settings differ at most in the places of their inputs."""
+    return f"{config_sha256(without_places(config))} {choices.get('strategy')}"
+
+
+def trial_key(config: Mapping[str, Any], choices: Mapping[str, Any]) -> str:
+    """Return a key that a tuning run shares with the final runs of its values."""
+    return _settings_key({**config, "seed": 0}, choices)
+
+
+def _content_key(config: Mapping[str, Any], choices: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
+    """Return a key of a run's settings, data and named files, but not of its code."""
+    content, data = places_of(config), loaded_sha256(identity)
+    for key in known_content(identity, config, identity):
+        version = code_versions(identity).get(content[key]) if key == GIVEN_DATA else None
+        content[key] = version.statements if version else ""
+    if data is not None:
+        content = {key: each for key, each in content.items() if key not in DATA_PATHS}
+    return repr([_settings_key(config, choices), content, data, sorted(file_hashes(identity).items())])
+
+
+def _stored_key(run: Run) -> str:
+    return _content_key(run.config, run.manifest["choices"], run.manifest)
+
+
+def _data_settings(config: Mapping[str, Any]) -> str:
+    blank = without_places(config)
+    return config_sha256({key: blank.get(key) for key in DATA_KEYS})
+
+
+class _Successor(Ingredients):
+    """The inputs of a study that take the place of those of a stored run, which the study need not plan.
+
+    The parts of the stored run are never built, because its settings may name any code.
+
+    Attributes:
+        has_its_data: whether a planned run has the stored run's data.
+    """
+
+    def __init__(self, stored: Run, planned: Sequence[Planned], code: dict[str, CodeVersion]) -> None:
+        self.has_its_data = loaded_sha256(stored.manifest) in {
+            None,
+            *(loaded_sha256(each.identity) for each in planned),
+        }
+        readers = {}
+        if not self.has_its_data:
+            settings = _data_settings(stored.config)
+            readers = {each.identity["data_path"]: each for each in planned if _data_settings(each.config) == settings}
+        data_path = next(iter(_successors(stored.manifest.get("data_path"), readers)), "")
+        self._reader = readers.get(data_path)
+        paths = {key: path for key, _, path in stored_files(stored)}
+        super().__init__(stored.config, {"data_path": data_path, "files": paths})
+        self.code = code
+        for key, sha256 in file_hashes(stored.manifest).items():
+            hashes = {each.identity["files"].get(key): each.files[key] for each in planned if key in each.files}
+            if any(sha256 in each.files.values() for each in planned):
+                self.files[key] = sha256
+            elif key in paths and (found := _successors(paths[key], hashes)):
+                self.files[key] = hashes[found[0]]
+
+    @override
+    def data(self, stored: Run) -> Iterator[Identity]:
+        if self._reader is None:  # there is nothing to compare, as with data that are drawn
+            yield {"data_depends_on_seed": True}
+        else:
+            yield from self._reader.data(stored)
+
+
+def _successors(path: Any, present: Iterable[Any]) -> list[Any]:
+    """Return the present paths that take the place of a stored one: the same path, or all if its file is gone."""
+    if isinstance(path, str) and path not in present and not os.path.exists(os.path.expanduser(path)):
+        return list(present)
+    return [each for each in present if each == path]
+
+
+def not_copied(obstacle: str) -> str:
+    """Return the reason why runs are trained although a base has them."""
+    return f"the base's runs are not used, because {obstacle}"
+
+
+def _sample_of(plan: Plan) -> Iterable[PlannedRun]:
+    """Yield runs that together have all inputs of a study. A path may depend on the seed."""
+    for method in plan.methods:
+        points, seeds = plan.points(method), list(plan.study.seeds)
+        if len(points) > 1:
+            seeds += plan.study.tuning_seeds
+        for fold in plan.folds[method.name]:
+            yield from plan.runs(method, points[0], seeds, fold)
+            for point in points[1:]:
+                yield from plan.runs(method, point, seeds[:1], fold)
+
+
+class RunCache:
+    """The runs in the folder of a study.
+
+    The constructor reads all inputs of the plan, and moves nothing.
+
+    Args:
+        plan: the study's plan.
+        folder: its folder.
+        allow_changes: keep and use runs whose inputs have changed.
+        bases: the files of the study's bases.
+    """
+
+    def __init__(self, plan: Plan, folder: Path, allow_changes: bool, bases: Sequence[Path] = ()) -> None:
+        self.inputs = RunChecks()  # a dry run checks its runs with the same hashes of the data
+        distinct = {id(self.inputs.of(run.config, run.choices)): run for run in _sample_of(plan)}
+        self._planned = [self.inputs.planned(run.config, run.choices) for run in distinct.values()]
+        self._code = {name: version for each in self._planned for name, version in each.code.items()}
+        self.inputs.forget_data()
+        self._folder, self.allow_changes, self._rerun = folder, allow_changes, plan.rerun
+        self._named_values: set[str] = set()
+        self.has_returned = False
+        """Whether runs have come back from ``.outdated``, or come from a base."""
+        self.kept: set[Path] = set()
+        """The runs with changed inputs that ``allow_changes`` has let the study use."""
+        self._of_bases: dict[str, list[Run]] = {}
+        """The complete runs of the bases, by :func:`_settings_key`."""
+        if not plan.rerun:
+            for run in base_runs(bases):
+                self._of_bases.setdefault(_settings_key(run.config, run.manifest["choices"]), []).append(run)
+
+    @cached_property  # on first use, because the study may have to wait for another job
+    def _stored(self) -> dict[Path, Run]:
+        return readable_runs(path for stage in (TUNING, FINAL) for path in sorted(self._folder.glob(f"{stage}/*")))
+
+    def versions(self) -> dict[str, str]:
+        """Return the hash of each input. A key is its name, which may be followed by a tab and how it is read."""
+        found: dict[str, str] = {}
+        for each in self._planned:
+            strategies = {name: each.strategy(name) for name in strategy_hashes(each.identity, "defining")}
+            found |= {name: version.statements for name, version in (strategies | each.code).items() if version}
+            reading = _data_settings(each.config)
+            for key, path in each.identity["files"].items():
+                found[f"{path}\t{key} {reading}"] = str(each.files.get(key))
+            if path := each.identity["data_path"]:
+                found[f"{path}\t{reading}"] = str(loaded_sha256(each.identity))
+        return found
+
+    def update(self) -> None:
+        """Set aside the runs of replaced inputs, bring back those of the present inputs, and say so in one line."""
+        if not self.allow_changes:
+            edited = {path: self._replaced_inputs(run) for path, run in self._stored.items()}
+            self._exchange({path: names for path, names in edited.items() if names})
+
+    def difference(self, run: PlannedRun, stored: Run) -> Difference:
+        """Return how a stored run differs from a planned one."""
+        return Difference(stored, self.inputs.planned(run.config, run.choices))
+
+    def _replaced_inputs(self, stored: Run) -> list[str]:
+        """Return those of a stored run. A file that is gone may be that of a method which the study no longer has."""
+        return Difference(stored, _Successor(stored, self._planned, self._code)).inputs(with_gone=False)
+
+    def _has_present_inputs(self, stored: Run) -> bool:
+        """Return whether the study has every input of a stored run."""
+        successor = _Successor(stored, self._planned, self._code)
+        difference = Difference(stored, successor)
+        lacks_definitions = any(is_given(name) for name, state in difference.code.items() if state is State.UNKNOWN)
+        return successor.has_its_data and not (difference.edits or difference.files or lacks_definitions)
+
+    def _exchange(self, outdated: Mapping[Path, Sequence[str]]) -> None:
+        outdated = {path: names for path, names in outdated.items() if not self._must_stay(path)}
+        lost = Counter(map(self._settings_in, outdated))
+        self._set_aside(outdated)
+        self._stored = {path: run for path, run in self._stored.items() if path not in outdated}
+        returned = [] if self._rerun else [path for stage in (TUNING, FINAL) for path in self._bring_back(stage)]
+        self.has_returned |= bool(returned)
+        repeated = lost - Counter(map(self._settings_in, returned))
+        self._announce(outdated, returned, repeated.total())
+
+    def location(self, path: Path) -> Path | None:
+        """Return where the files of a run's folder are now; None if it will be empty. See :class:`DryCache`."""
+        return path
+
+    def _set_aside(self, outdated: Mapping[Path, Sequence[str]]) -> None:
+        set_aside(outdated, self._folder)
+
+    def _move_back(self, earlier: Path, path: Path) -> None:
+        bring_back(earlier, path)
+        self._stored |= readable_runs([path])
+
+    def _announce(self, outdated: Mapping[Path, Sequence[str]], returned: Sequence[Path], repeated: int) -> None:
+        for folder in {path.parent for path in (*outdated, *returned)}:
+            Index(folder, []).write()
+        announce(self._folder, outdated, len(returned), repeated)
+
+    def _must_stay(self, path: Path) -> bool:
+        return is_written(path)
+
+    def is_taken(self, path: Path) -> bool:
+        """Return whether a run's folder exists, or would in a dry run."""
+        location = self.location(path)
+        return location is not None and location.exists()
+
+    def _settings_in(self, path: Path) -> tuple[Path, str]:
+        """Return the stage of a stored run, and its :func:`_settings_key`."""
+        return path.parent, _settings_key(self._stored[path].config, self._stored[path].manifest["choices"])
+
+    def _bring_back(self, stage: str) -> list[Path]:
+        folder, returned = self._folder / stage, []
+        if not (earlier := earlier_runs(self._folder, stage)):
+            return []
+        keys = {_stored_key(run) for path, run in self._stored.items() if path.parent == folder}
+        for run in filter(self._has_present_inputs, earlier):
+            assert run.path is not None
+            path = folder / run.path.name
+            if _stored_key(run) not in keys and not self.is_taken(path):
+                keys.add(_stored_key(run))
+                self._move_back(run.path, path)
+                returned.append(path)
+        return [path for path in returned if path in self._stored]
+
+    def folders_for(self, runs: Sequence[PlannedRun], folder: Path, warn: Warn = print_warning) -> list[Path]:
+        """Return for each run the folder of a stored run with the same content, or else a new one, within a stage."""
+        by_settings = self._by_settings(folder)
+        # The settings of earlier releases lack later keys.
+        older = existing_names(folder, [each.config for each in runs]) if by_settings else {}
+        paths, outdated, values = [], dict[Path, list[str]](), dict[str, Change]()
+        for run in runs:
+            alike = by_settings.get((folder, _settings_key(run.config, run.choices)), [])
+            if (name := older.get(member_key(run.config, run.choices))) and self.is_taken(folder / name):
+                alike = [folder / name, *alike]
+            alike = self._without_waiting_copies(alike)
+            candidates = [path for path in dict.fromkeys(alike) if self.has_places_of(run, self._stored.get(path))]
+            compared = {path: self.difference(run, self._stored[path]) for path in candidates if path in self._stored}
+            changes = {path: each.inputs() for path, each in compared.items()}
+            if same := [path for path in candidates if not changes.get(path)]:
+                paths.append(home(same[0]))
+                if same[0] in compared and not self._rerun:
+                    values |= compared[same[0]].values
+                continue
+            # A run whose inputs are all present ones belongs to another scenario.
+            old = {path: names for path, names in changes.items() if not self._has_present_inputs(self._stored[path])}
+            if old and self.allow_changes:
+                paths.append(home(next(iter(old))))
+                self.kept.add(paths[-1])
+            else:
+                paths.append(self._new_folder(run, folder, taken=alike))
+                outdated |= old
+        self.inputs.forget_data()
+        if outdated:
+            self._exchange(outdated)
+        warn_of_values(values, self._named_values, warn)
+        return paths
+
+    def _without_waiting_copies(self, paths: Sequence[Path]) -> list[Path]:
+        # Such a copy still has the settings of its shorter original, but belongs to the longer run.
+        return [path for path in paths if not (path in self._stored and awaits_budget(self._stored[path]))]
+
+    def runs_of(self, stage: Path) -> list[Run]:
+        """Return the stored runs of a stage, and then those of the bases."""
+        own = [run for path, run in self._stored.items() if path.parent == stage]
+        return [*own, *(run for alike in self._of_bases.values() for run in alike)]
+
+    def take_from_base(self, runs: Mapping[Path, PlannedRun], stage: Path) -> None:
+        """Fill the free folders of some runs with copies from the bases, and say how many, or why not."""
+        obstacles = {}
+        for path, run in runs.items():
+            for stored in self._of_bases.get(_settings_key(run.config, run.choices), ()):
+                if self.is_taken(path) or not self.has_places_of(run, stored):
+                    continue
+                if run.config["checkpoint"].get("own_models") and not stored.setting("checkpoint.own_models"):
+                    obstacles[path] = "they were made without checkpoint.own_models=true"
+                else:
+                    obstacle = why_not_copied(stored, run, self.inputs, self.allow_changes)
+                    obstacles[path] = obstacle or self._copy(stored, path)
+        self.inputs.forget_data()
+        self._announce_copies(obstacles, stage)
+
+    def _copy(self, stored: Run, path: Path) -> str:
+        obstacle = copy_run(stored, path)
+        self._stored |= readable_runs([path])
+        return obstacle
+
+    def _announce_copies(self, obstacles: Mapping[Path, str], stage: Path) -> None:
+        for obstacle, number in Counter(obstacles.values()).items():
+            if obstacle:
+                print_warning(f"{stage.name}: training {runs_text(number)} again: {not_copied(obstacle)}")
+            else:
+                self.has_returned = True
+                Index(stage, []).write()
+                print_warning(f"{stage.name}: {runs_text(number)} copied from the base")
+
+    def _by_settings(self, stage: Path) -> dict[tuple[Path, str], list[Path]]:
+        """Return the stored runs of a stage, by :meth:`_settings_in`."""
+        found: dict[tuple[Path, str], list[Path]] = {}
+        for path in self._stored:
+            if path.parent == stage:
+                found.setdefault(self._settings_in(path), []).append(path)
+        return found
+
+    def has_places_of(self, run: PlannedRun, stored: Run | None) -> bool:
+        """Return whether a stored run has read each input of a planned one at the same place, or the same content."""
+        if stored is None:
+            return True
+        identity = self.inputs.of(run.config, run.choices)
+        known = known_content(stored.manifest, run.config, identity)
+        if loaded_sha256(identity) is not None and loaded_sha256(identity) == loaded_sha256(stored.manifest):
+            known.update(DATA_PATHS)
+        before = places_of(stored.config)
+        return all(key in known or before.get(key) == place for key, place in places_of(run.config).items())
+
+    def _new_folder(self, run: PlannedRun, folder: Path, taken: Sequence[Path]) -> Path:
+        """Return a name that does not depend on places, so that jobs with different paths share their work."""
+        name = run.name
+        if places_of(run.config):
+            key = _content_key(run.config, run.choices, self.inputs.of(run.config, run.choices))
+            name = f"{name.rpartition('_')[0]}_{hashlib.sha256(key.encode()).hexdigest()[:10]}"
+        paths = (folder / (f"{name}~{number}" if number > 1 else name) for number in count(1))
+        return next(each for each in paths if each not in taken)
+
+
+class DryCache(RunCache):
+    """Makes the same decisions, but only notes its moves."""
+
+    def __init__(self, plan: Plan, folder: Path, allow_changes: bool, bases: Sequence[Path] = ()) -> None:
+        super().__init__(plan, folder, allow_changes, bases)
+        self.of_base: dict[Path, str] = {}
+        """For each folder whose run a base has, why it would not be copied; empty if it would."""
+        self.moved: dict[Path, Path | None] = {}
+        """The :meth:`location` of each folder that would lose or get a run."""
+        self.waits = False
+        """Whether the study would begin only after another job has ended."""
+        self._edits: dict[tuple[Path, str], Sequence[str]] = {}
+
+    def edits_of(self, run: PlannedRun, stage: Path) -> Sequence[str]:
+        """Return the changed inputs for which a stored run with the same settings would be set aside."""
+        return self._edits.get((stage, _settings_key(run.config, run.choices)), ())
+
+    def spare_runs(self, planned: Collection[Path], seeds: Collection[int]) -> Counter[str]:
+        """Count the final runs with these seeds that could be reused, but are not ``planned``, by :func:`trial_key`."""
+        runs = [run for path, run in self._stored.items() if path.parent.name == FINAL and path not in planned]
+        runs += [alike[0] for alike in self._of_bases.values()]
+        usable = [run for run in runs if run.seed in seeds and not self._rerun]
+        return Counter(trial_key(run.config, run.manifest["choices"]) for run in usable)
+
+    @override
+    def _must_stay(self, path: Path) -> bool:
+        return not self.waits and super()._must_stay(path)
+
+    @override
+    def location(self, path: Path) -> Path | None:
+        return self.moved.get(path, path)
+
+    @override
+    def _set_aside(self, outdated: Mapping[Path, Sequence[str]]) -> None:
+        self.moved |= dict.fromkeys(outdated)
+        self._edits |= {self._settings_in(path): names for path, names in outdated.items()}
+
+    @override
+    def _move_back(self, earlier: Path, path: Path) -> None:
+        self.moved[path], self._stored[path] = earlier, load(earlier)
+
+    @override
+    def _copy(self, stored: Run, path: Path) -> str:
+        self.moved[path], self._stored[path] = stored.path, stored
+        return ""
+
+    @override
+    def _announce_copies(self, obstacles: Mapping[Path, str], stage: Path) -> None:
+        self.of_base |= obstacles
+
+    @override
+    def _announce(self, outdated: Mapping[Path, Sequence[str]], returned: Sequence[Path], repeated: int) -> None:
+        if outdated:
+            print_warning(f"{describe(outdated)}, and would move to {self._folder / OUTDATED}")

@@ -1,0 +1,1 @@
+"""Makes the runs of a study: its stages, the tuning, and the sweeps that execute them."""
