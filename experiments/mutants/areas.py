@@ -20,14 +20,14 @@ AREAS = {
     "shared data": {
         "fedsim/data": "folds hashing holding_out",
         "fedsim/studies/planning": "splits",
-        "fedsim/sweeps": "shared_data",
+        "fedsim/sweeps/one_run": "shared_data",
     },
     "provenance": {
         "fedsim/core": "snapshot",
         "fedsim/runs/provenance": "changes identity ingredients named_files places record stored_files",
         "fedsim/runs/provenance/code": "digest hashes imported_files module_values strategy_files",
         "fedsim/studies/reuse": "run_cache",
-        "fedsim/sweeps": "inputs outdated",
+        "fedsim/sweeps/one_run": "inputs outdated",
     },
     "privacy": {
         "fedsim/communication": "example_privacy privacy renyi",

@@ -12,7 +12,7 @@ with lasting_objects():  # a scan by the garbage collector would copy all pages 
     from fedsim.configuration.choices import EXECUTION, PARTS, default_settings
     from fedsim.runs.provenance.identity import read_installation
     from fedsim.runs.trust import foreign_code
-    from fedsim.sweeps.processes import PRELOADED
+    from fedsim.sweeps.forking.processes import PRELOADED
 
     for _module in PRELOADED:
         import_module(_module)

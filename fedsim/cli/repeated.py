@@ -12,8 +12,8 @@ from fedsim.runs import Run, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.loading import MARKER
 from fedsim.runs.provenance.ingredients import Difference, warn_of_values
 from fedsim.runs.storage.directory import InUseError, check_free, in_use, resume_command
-from fedsim.sweeps.inputs import Planned
-from fedsim.sweeps.members import Action
+from fedsim.sweeps.one_run.inputs import Planned
+from fedsim.sweeps.one_run.members import Action
 
 __all__: list[str] = []
 

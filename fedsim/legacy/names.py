@@ -583,6 +583,12 @@ _INTO_FOLDERS = {
     ("studies", "folder"): "begun chosen_file edits given_file jobs labels result tuning_seeds unchanged",
     ("studies", "reuse"): "base_runs copies kept_states longer run_cache",
     ("studies", "running"): "cluster dry_run launch planner search stage_runs stages tuning",
+    ("sweeps", "one_run"): "failures index inputs members naming outdated repeating retries run_lines shared_data "
+    "shared_settings stops temporary",
+    ("sweeps", "checking"): "checks forecast grids other_seeds validation",
+    ("sweeps", "forking"): "fork_server gpus hydra_config import_checks libraries library_server processes run_output "
+    "run_process serving surroundings",
+    ("sweeps", "on_ray"): "cluster cluster_run node_run shared_folder",
 }
 
 _THIRTEENTH = tuple(

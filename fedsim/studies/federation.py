@@ -1,4 +1,4 @@
-"""The released function :func:`check_together`. Studies use :class:`~fedsim.sweeps.checks.RunChecks`."""
+"""The released function :func:`check_together`. Studies use :class:`~fedsim.sweeps.checking.checks.RunChecks`."""
 
 from __future__ import annotations
 

@@ -17,8 +17,8 @@ from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.definition.values import plain, value_text
 from fedsim.studies.running.launch import without_main_script
+from fedsim.sweeps.checking.forecast import Forecast
 from fedsim.sweeps.command import dry_sweep, run_sweep
-from fedsim.sweeps.forecast import Forecast
 from fedsim.tables import RunList
 
 

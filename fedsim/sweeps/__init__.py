@@ -8,8 +8,8 @@ is a *search* for the best values: Optuna chooses the settings of new runs by th
 :func:`sweep` checks all settings, calls Hydra, and prints the outcome.
 """
 
+from fedsim.sweeps.checking.validation import probes
 from fedsim.sweeps.command import sweep
 from fedsim.sweeps.sweeper import GridSweeper
-from fedsim.sweeps.validation import probes
 
 __all__ = ["GridSweeper", "probes", "sweep"]

@@ -11,12 +11,12 @@ from omegaconf import DictConfig
 from fedsim.runs.grouping.study_plan import MethodPlan, StudyPlan
 from fedsim.runs.listing.plan_table import plan_table
 from fedsim.runs.status import statuses_of
-from fedsim.sweeps.forecast import Forecast, after_edits, intent_of
-from fedsim.sweeps.grids import overrides_of_runs
+from fedsim.sweeps.checking.forecast import Forecast, after_edits, intent_of
+from fedsim.sweeps.checking.grids import overrides_of_runs
 from fedsim.sweeps.launcher import ProcessLauncher
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.outdated import Redo
-from fedsim.sweeps.shared_settings import without_unused
+from fedsim.sweeps.one_run.members import MemberRunner
+from fedsim.sweeps.one_run.outdated import Redo
+from fedsim.sweeps.one_run.shared_settings import without_unused
 
 __all__: list[str] = []
 

@@ -12,9 +12,9 @@ from fedsim.configuration.compose import Composer
 from fedsim.configuration.other_files import register_sources
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.repeats import run_warnings
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.naming import member_key
-from fedsim.sweeps.shared_settings import fit
+from fedsim.sweeps.one_run.members import MemberRunner
+from fedsim.sweeps.one_run.naming import member_key
+from fedsim.sweeps.one_run.shared_settings import fit
 
 
 def _of_original(name: str) -> Any:

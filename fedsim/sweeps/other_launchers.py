@@ -26,12 +26,12 @@ from fedsim.core.files import shown
 from fedsim.runs import is_complete, print_warning
 from fedsim.runs.foreign_handlers import ForeignHandlers
 from fedsim.runs.loading import MARKER
-from fedsim.sweeps.failures import Failure, report_failure
 from fedsim.sweeps.launcher import ProcessLauncher
-from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Outcome, run_folder
-from fedsim.sweeps.naming import subdir
-from fedsim.sweeps.retries import FirstRun
-from fedsim.sweeps.stops import Stop, StoppedError
+from fedsim.sweeps.one_run.failures import Failure, report_failure
+from fedsim.sweeps.one_run.members import GRID_SWEEPERS, MemberRunner, Outcome, run_folder
+from fedsim.sweeps.one_run.naming import subdir
+from fedsim.sweeps.one_run.retries import FirstRun
+from fedsim.sweeps.one_run.stops import Stop, StoppedError
 
 __all__: list[str] = []
 

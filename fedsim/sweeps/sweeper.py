@@ -14,10 +14,10 @@ from typing_extensions import override
 
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.hydra_versions import register_plugin
-from fedsim.sweeps.grids import grid_words, overrides_of_runs
+from fedsim.sweeps.checking.grids import grid_words, overrides_of_runs
 from fedsim.sweeps.launcher import ProcessLauncher
+from fedsim.sweeps.one_run.shared_settings import without_unused
 from fedsim.sweeps.other_launchers import OtherLauncher
-from fedsim.sweeps.shared_settings import without_unused
 
 
 class GridSweeper(Sweeper):

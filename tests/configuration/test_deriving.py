@@ -14,7 +14,7 @@ from fedsim.configuration.compose import Composer
 from fedsim.configuration.overrides import expand, read_words
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.core.repeats import run_warnings
-from fedsim.sweeps.naming import folder_name, subdir
+from fedsim.sweeps.one_run.naming import folder_name, subdir
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.compose import compose
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.runs import load
-from fedsim.sweeps.grids import overrides_of_runs
+from fedsim.sweeps.checking.grids import overrides_of_runs
 
 GLOBAL = "# @package _global_\n"
 FILES = {

@@ -28,7 +28,7 @@ from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.ray_worker import WorkerInfo
 from fedsim.runs.provenance.identity import differences, identify
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.members import Action, next_action
+from fedsim.sweeps.one_run.members import Action, next_action
 from fedsim.training.native import instruction_sets
 
 X, Y = torch.randn(30, 4, generator=torch.Generator().manual_seed(0)), torch.arange(30) % 3

@@ -25,7 +25,7 @@ from fedsim.pool.ray import RayPool
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
 from fedsim.runs.trained import prediction
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.gpus import GpuShares
+from fedsim.sweeps.forking.gpus import GpuShares
 
 X, Y = torch.randn(30, 4, generator=torch.Generator().manual_seed(0)), torch.arange(30) % 3
 PAIRS, WEIGHTS = list(zip(X, Y.tolist(), strict=True)), torch.tensor([1.0, 2.0, 3.0])

@@ -16,9 +16,9 @@ from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
 from fedsim.core.repeats import shown_texts
 from fedsim.studies import StudyResult
-from fedsim.sweeps import node_run
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.on_ray import node_run
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.one_run.inputs import Inputs
 
 FILES = {
     "ours.yaml": "_target_: crossed_method.Ours",

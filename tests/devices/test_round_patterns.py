@@ -18,7 +18,7 @@ from fedsim.devices.availability import Cyclic, Markov
 from fedsim.devices.compute import ConstantCompute, LognormalCompute
 from fedsim.legacy.hashes import without_later_settings
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.shared_settings import fit
+from fedsim.sweeps.one_run.shared_settings import fit
 
 ON, OFF, RANDOM = [1, 2, 1, 3, 1, 2], [3, 7, 5, 9, 4, 6], Randomness(0)
 

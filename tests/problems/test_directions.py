@@ -23,7 +23,7 @@ from fedsim.problems.models import Logistic
 from fedsim.report.computed.comparison import compare
 from fedsim.report.computed.targets import choose_target
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.members import Objective
+from fedsim.sweeps.one_run.members import Objective
 
 
 def test_names_decide_only_if_they_are_clear() -> None:

@@ -20,7 +20,7 @@ from fedsim.report.making import report_of_cases
 from fedsim.report.wording.conditions import unequal_conditions
 from fedsim.runs.grouping.cases import Case
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.validation import values_by_key, warn_of_own_defaults
+from fedsim.sweeps.checking.validation import values_by_key, warn_of_own_defaults
 
 
 def top1_error(outputs, targets):

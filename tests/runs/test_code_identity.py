@@ -21,7 +21,7 @@ from fedsim.configuration.stored import reject_foreign_code
 from fedsim.runs.parts import PARTS
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.members import Action, next_action
+from fedsim.sweeps.one_run.members import Action, next_action
 
 SOURCE = """
 import fedsim

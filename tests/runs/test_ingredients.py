@@ -18,7 +18,7 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.provenance.code import strategy_files
 from fedsim.runs.provenance.ingredients import Change, Difference, Ingredients, warn_of_values
-from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.one_run.inputs import Inputs
 
 
 @pytest.fixture(autouse=True)

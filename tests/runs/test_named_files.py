@@ -15,7 +15,7 @@ from fedsim.configuration.compose import compose_run
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.provenance.ingredients import Difference
 from fedsim.strategies.dfedavg import DFedAvg
-from fedsim.sweeps.inputs import Inputs
+from fedsim.sweeps.one_run.inputs import Inputs
 
 SMALL = "data=npz data.path=data.npz model=logistic clients=3 cohort=3 problem.validation=0 checkpoint.keep_final=true"
 EDGES = "0,1\n1,2\n", "0,2\n1,2\n"

@@ -8,7 +8,7 @@ from fedsim.runs.loading import MARKER
 from fedsim.runs.status import statuses_of
 from fedsim.runs.storage.directory import RunDirectory, in_use
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.sweeps.failures import Failure, report_failure
+from fedsim.sweeps.one_run.failures import Failure, report_failure
 
 
 def test_a_run_that_has_just_begun_is_running_and_then_stopped(tmp_path, capsys, monkeypatch):

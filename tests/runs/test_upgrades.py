@@ -30,8 +30,8 @@ from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import CheckpointError
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
-from fedsim.sweeps.members import Action, next_action
-from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.one_run.members import Action, next_action
+from fedsim.sweeps.one_run.naming import existing_names, member_key
 
 OLD = """
 import dataclasses, typing, fedsim

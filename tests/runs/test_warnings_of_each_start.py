@@ -22,11 +22,11 @@ from fedsim.core.repeats import run_warnings
 from fedsim.flower.launch import local
 from fedsim.flower.messages import DeploymentSettings
 from fedsim.flower.server.attendance import Attendance
-from fedsim.sweeps.cluster import ClusterRuns
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.on_ray.cluster import ClusterRuns
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.one_run.index import Index
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.members import MemberRunner
 
 CODE = """import os
 from fedsim.core.errors import warn_once

@@ -18,7 +18,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.runs import is_complete
 from fedsim.studies import StudyResult
 from fedsim.studies.running.launch import Launch
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.one_run.members import MemberRunner
 
 OUT = Path("out")
 OURS = {"strategy._target_": "dry_method.Ours"}

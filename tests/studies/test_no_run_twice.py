@@ -22,10 +22,10 @@ from fedsim.runs.storage.recorder import Recorder
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.studies.reuse.kept_states import keeping_states
 from fedsim.studies.running.launch import Launch
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.node_run import Ended, read_files
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.on_ray.node_run import Ended, read_files
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.members import MemberRunner
 
 CODE = """
 import os

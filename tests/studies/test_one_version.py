@@ -22,11 +22,11 @@ from fedsim.studies import StudyResult
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.running.launch import Launch, folders_of
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.node_run import Command, execute, read_files
-from fedsim.sweeps.shared_folder import offering
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.on_ray.node_run import Command, execute, read_files
+from fedsim.sweeps.on_ray.shared_folder import offering
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.members import MemberRunner
 
 METHOD = """
 import fedsim
@@ -141,7 +141,7 @@ import os, pathlib, sys, threading, time
 from ray.cluster_utils import Cluster
 from fedsim.cli.main import main
 from fedsim.pool.connection import without_dashboard
-from fedsim.sweeps import cluster
+from fedsim.sweeps.on_ray import cluster
 
 with without_dashboard():
     ray = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})

@@ -22,7 +22,7 @@ from fedsim.runs.grouping.study_plan import PLAN_FILE, MethodPlan, StudyPlan
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.runs.listing.plan_table import plan_table
 from fedsim.studies.running.launch import Launch
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.one_run.members import MemberRunner
 
 OUT = Path("runs/study")
 TUNED = {"grid": {"local.lr": [0.01, 0.1]}}

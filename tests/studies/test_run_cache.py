@@ -17,7 +17,7 @@ from fedsim.runs import is_complete, load_all
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.studies import StudyResult
 from fedsim.studies.running.launch import Launch
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.one_run.members import MemberRunner
 
 METHOD = """
 import importlib

@@ -21,7 +21,7 @@ from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.reuse.longer import continue_shorter
 from fedsim.studies.reuse.run_cache import RunCache
 from fedsim.studies.running.launch import Launch
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.one_run.members import MemberRunner
 
 METHOD = '''
 from fedsim.strategies.fedavg import FedAvg

@@ -12,7 +12,7 @@ from fedsim.runs.grouping.study_record import STUDY_RECORD
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.folder.result import StudyResult
 from fedsim.studies.running.launch import Launch
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.one_run.members import MemberRunner
 
 # Local steps bias FedAvg, so the larger rate is faster, but ends further from the solution.
 EXACT, FAST = {"local.lr": 0.05}, {"local.lr": 0.15}

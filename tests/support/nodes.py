@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.failures import report_failure
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.node_run import Command, execute
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.on_ray.node_run import Command, execute
+from fedsim.sweeps.one_run.failures import report_failure
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.members import MemberRunner
 
 
 def returned_by_a_node(path, config, choices, **options) -> bool:

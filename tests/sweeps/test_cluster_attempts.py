@@ -24,10 +24,10 @@ from fedsim.pool import connection
 from fedsim.runs.provenance.code.module_values import lost_value, module_values
 from fedsim.runs.status import statuses_of
 from fedsim.studies.folder.result import StudyResult
-from fedsim.sweeps import cluster, node_run
 from fedsim.sweeps.launcher import ProcessLauncher
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.shared_folder import offering, trying
+from fedsim.sweeps.on_ray import cluster, node_run
+from fedsim.sweeps.on_ray.shared_folder import offering, trying
+from fedsim.sweeps.one_run.members import MemberRunner
 
 METHOD = """
 from fedsim.strategies.fedavg import FedAvg
@@ -116,7 +116,7 @@ def ray(tmp_path, monkeypatch, signals):
     import_module("fated")._on_round = fake.on_round
     for module in (cluster, node_run):
         monkeypatch.setattr(module, "import_ray", lambda: fake)
-    for name in ("sweeps.cluster.head_answers", "sweeps.cluster.is_reachable", "pool.nodes.is_reachable"):
+    for name in ("sweeps.on_ray.cluster.head_answers", "sweeps.on_ray.cluster.is_reachable", "pool.nodes.is_reachable"):
         monkeypatch.setattr(f"fedsim.{name}", lambda _: True)
     monkeypatch.setattr(cluster, "connect", lambda *_: contextlib.ExitStack())
     monkeypatch.setattr(cluster, "SHUTDOWN_SECONDS", 0)

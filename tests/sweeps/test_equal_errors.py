@@ -15,9 +15,9 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.runs.storage.pause import Pause
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.failures import counting_failures
-from fedsim.sweeps.members import Action, next_action
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.one_run.failures import counting_failures
+from fedsim.sweeps.one_run.members import Action, next_action
 
 WORDS = ["problem=quadratic", "clients=2", "cohort=2"]
 

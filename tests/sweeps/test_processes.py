@@ -19,11 +19,11 @@ import pytest
 from support import wait_until
 
 import fedsim
-from fedsim.sweeps import processes
-from fedsim.sweeps.gpus import GpuShares
-from fedsim.sweeps.libraries import libraries_of
-from fedsim.sweeps.library_server import LibraryServer
-from fedsim.sweeps.processes import fork_server, start_process
+from fedsim.sweeps.forking import processes
+from fedsim.sweeps.forking.gpus import GpuShares
+from fedsim.sweeps.forking.libraries import libraries_of
+from fedsim.sweeps.forking.library_server import LibraryServer
+from fedsim.sweeps.forking.processes import fork_server, start_process
 
 pytestmark = pytest.mark.skipif(not processes.can_fork(), reason="members are new Pythons")
 

@@ -7,7 +7,7 @@ import json
 from support.written_runs import write_run
 
 import fedsim
-from fedsim.sweeps.run_lines import RunLines
+from fedsim.sweeps.one_run.run_lines import RunLines
 
 
 def test_a_row_has_the_traffic_of_both_directions(tmp_path):

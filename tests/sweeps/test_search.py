@@ -15,7 +15,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.overrides import parse, swept_values
 from fedsim.runs import Run, load_all
 from fedsim.runs.monitoring.progress import SweepProgress
-from fedsim.sweeps.members import Objective
+from fedsim.sweeps.one_run.members import Objective
 
 pytest.importorskip("optuna", reason="optuna is missing; `make setup` installs it")
 

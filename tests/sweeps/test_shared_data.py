@@ -16,8 +16,8 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.data import TableFile, loading
 from fedsim.data.reading import Reading
-from fedsim.sweeps import shared_data
-from fedsim.sweeps.shared_data import DATA_FOLDER, sharing_data, with_shared_data
+from fedsim.sweeps.one_run import shared_data
+from fedsim.sweeps.one_run.shared_data import DATA_FOLDER, sharing_data, with_shared_data
 
 TABLE = ["clients=2", "cohort=2", "partition=iid", "model=logistic", "data=table", "data.path=rows.csv"]
 ROWS = 40

@@ -20,8 +20,9 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.repeats import run_warnings
 from fedsim.data import loading
-from fedsim.sweeps import run_process, temporary
-from fedsim.sweeps.shared_data import DATA_FOLDER, sharing_data, with_shared_data
+from fedsim.sweeps.forking import run_process
+from fedsim.sweeps.one_run import temporary
+from fedsim.sweeps.one_run.shared_data import DATA_FOLDER, sharing_data, with_shared_data
 
 SMALL = ["clients=2", "cohort=2", "rounds=1", "partition=iid", "model.hidden=4"]
 TABLE = ["data=table", "data.label=y", "data.path=rows/train.csv"]

@@ -20,7 +20,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
 from fedsim.runs.monitoring.progress import SweepProgress, shorten, time_left
 from fedsim.runs.storage.directory import RunDirectory
-from fedsim.sweeps.index import Index
+from fedsim.sweeps.one_run.index import Index
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2"]
 
@@ -116,7 +116,7 @@ def test_a_run_that_ends_during_the_last_write_is_complete(folder: Path, monkeyp
         finished(folder / "other", 7.5, 0.25)
         path.write_bytes(b"".join(chunks))
 
-    monkeypatch.setattr("fedsim.sweeps.index.write", write_late)
+    monkeypatch.setattr("fedsim.sweeps.one_run.index.write", write_late)
     index.write()
     assert pd.read_csv("index.csv")["status"].tolist() == ["complete"]
 

@@ -28,10 +28,10 @@ from fedsim.core.process.signals import SIGNALS
 from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.progress import SweepProgress
 from fedsim.runs.storage.directory import RunDirectory
-from fedsim.sweeps import members
-from fedsim.sweeps.index import Index
+from fedsim.sweeps.forking.processes import can_fork, fork_server, start_process
 from fedsim.sweeps.launcher import ProcessLauncher, Running
-from fedsim.sweeps.processes import can_fork, fork_server, start_process
+from fedsim.sweeps.one_run import members
+from fedsim.sweeps.one_run.index import Index
 
 QUICK = ["problem=quadratic", "clients=8", "cohort=2", "rounds=2", "strategy=fedbuff"]
 
@@ -79,7 +79,7 @@ LONG = "scratch" * 10
 AS_ON_MACOS = """
 import sys
 from fedsim.cli.main import main
-from fedsim.sweeps import processes
+from fedsim.sweeps.forking import processes
 
 processes.can_fork = lambda: False
 sys.exit(main())
@@ -254,8 +254,8 @@ def test_a_spawned_member_survives_signals_while_it_imports(folder: Path, monkey
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
         assert not can_fork()
-    monkeypatch.setattr("fedsim.sweeps.processes.can_fork", lambda: False)
-    monkeypatch.setattr("fedsim.sweeps.run_process.start_process", start_and_signal)
+    monkeypatch.setattr("fedsim.sweeps.forking.processes.can_fork", lambda: False)
+    monkeypatch.setattr("fedsim.sweeps.forking.run_process.start_process", start_and_signal)
     for name in ("torch", "pickle"):  # nor may it import the files of its folder
         (folder / f"{name}.py").write_text("raise SystemExit(3)")
     assert main(["run", "-m", *QUICK, "seed=0", "out=sweep"]) == 0

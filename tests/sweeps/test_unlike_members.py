@@ -12,9 +12,9 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.overrides import expand
-from fedsim.sweeps.index import Index
-from fedsim.sweeps.naming import prefixed
-from fedsim.sweeps.shared_settings import without_unused
+from fedsim.sweeps.one_run.index import Index
+from fedsim.sweeps.one_run.naming import prefixed
+from fedsim.sweeps.one_run.shared_settings import without_unused
 
 SWEEP = ["run", "-m", "-j1", "problem=quadratic", "clients=4", "cohort=2", "rounds=1", "out=r"]
 BASIC = ["run", "-m", "hydra/launcher=basic", *SWEEP[3:]]

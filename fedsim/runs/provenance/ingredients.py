@@ -61,7 +61,7 @@ class Ingredients:
     """The settings, code, files, data and environment of a run.
 
     This class reads them from the manifest of a stored run, or from the identity of a prepared one. For a run that is
-    only planned, :class:`fedsim.sweeps.inputs.Planned` computes the results of the methods on demand.
+    only planned, :class:`fedsim.sweeps.one_run.inputs.Planned` computes the results of the methods on demand.
     """
 
     def __init__(self, config: Mapping[str, Any], identity: Identity) -> None:

@@ -28,7 +28,7 @@ from fedsim.core.files import is_locked, lock_file
 from fedsim.core.snapshot import current_snapshot
 from fedsim.runs import print_warning
 from fedsim.runs.results import read_mapping
-from fedsim.sweeps.members import WAIT_SECONDS
+from fedsim.sweeps.one_run.members import WAIT_SECONDS
 
 __all__: list[str] = []
 

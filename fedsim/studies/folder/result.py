@@ -31,7 +31,7 @@ from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.loading import MARKER
 from fedsim.studies.definition.cases import cases_of
 from fedsim.studies.definition.study import Study
-from fedsim.sweeps.index import check_folder
+from fedsim.sweeps.one_run.index import check_folder
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -48,11 +48,11 @@ from fedsim.studies.planning.replacements import (
 )
 from fedsim.studies.planning.splits import brought_splits
 from fedsim.studies.planning.untuned import untuned_line
-from fedsim.sweeps.checks import RunChecks
-from fedsim.sweeps.inputs import data_key
-from fedsim.sweeps.naming import member_key
-from fedsim.sweeps.other_seeds import without_seed
-from fedsim.sweeps.shared_settings import Fitted, fit, key_of
+from fedsim.sweeps.checking.checks import RunChecks
+from fedsim.sweeps.checking.other_seeds import without_seed
+from fedsim.sweeps.one_run.inputs import data_key
+from fedsim.sweeps.one_run.naming import member_key
+from fedsim.sweeps.one_run.shared_settings import Fitted, fit, key_of
 
 OF_IMAGES = ({"data.mean", "data.std"}, {"data.augment"})
 """Settings that many sources of data have, but that only fit some examples. Those of a set are only valid together."""

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 from fedsim.configuration.choices import default_name, default_settings
 from fedsim.configuration.compose import Composer
 from fedsim.studies.definition.values import value_text
-from fedsim.sweeps.shared_settings import key_of
+from fedsim.sweeps.one_run.shared_settings import key_of
 
 OF_FEDERATIONS = (
     "strategy", "round", "selection", "server", "aggregator", "topology", "availability", "faults", "compression",

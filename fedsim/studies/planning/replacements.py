@@ -18,7 +18,7 @@ from fedsim.runs.trust import distrusting
 from fedsim.studies.definition.study import Method, Study
 from fedsim.studies.definition.trust import REMEDY, WaryComposer, _danger
 from fedsim.studies.definition.values import value_text
-from fedsim.sweeps.shared_settings import fit
+from fedsim.sweeps.one_run.shared_settings import fit
 
 
 def overrides_of(settings: Layer) -> list[str]:

@@ -11,7 +11,7 @@ from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import merged
 from fedsim.studies.definition.cases import cases_of
 from fedsim.studies.definition.study import Method, Study, TunedBase
-from fedsim.sweeps.shared_settings import key_of
+from fedsim.sweeps.one_run.shared_settings import key_of
 
 
 def untuned_line(study: Study, composer: Composer, overrides_of: Callable[[Method], Sequence[str]]) -> str | None:

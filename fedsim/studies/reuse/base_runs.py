@@ -8,7 +8,7 @@ from pathlib import Path
 from fedsim.runs import Run, is_complete, print_warning
 from fedsim.runs.storage.directory import linked_file
 from fedsim.studies.folder.result import CHOSEN_FILE, FINAL, TUNING
-from fedsim.sweeps.outdated import readable_runs
+from fedsim.sweeps.one_run.outdated import readable_runs
 
 __all__: list[str] = []
 

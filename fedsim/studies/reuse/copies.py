@@ -26,8 +26,8 @@ from fedsim.runs.results import read_mapping
 from fedsim.runs.storage.directory import FROM_BASE
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.planning.plan import PlannedRun
-from fedsim.sweeps.inputs import Inputs, Planned
-from fedsim.sweeps.temporary import temporary_folder
+from fedsim.sweeps.one_run.inputs import Inputs, Planned
+from fedsim.sweeps.one_run.temporary import temporary_folder
 
 __all__: list[str] = []
 

@@ -16,7 +16,7 @@ from fedsim.runs import Run, print_warning
 from fedsim.runs.storage import final_states
 from fedsim.studies.folder.result import FINAL
 from fedsim.studies.planning.plan import PlannedRun
-from fedsim.sweeps.outdated import earlier_runs
+from fedsim.sweeps.one_run.outdated import earlier_runs
 
 __all__: list[str] = []
 

@@ -22,7 +22,7 @@ from fedsim.studies.planning.plan import PlannedRun
 from fedsim.studies.reuse.copies import OTHER_STRINGS, copy_run, why_not_copied
 from fedsim.studies.reuse.kept_states import release_states
 from fedsim.studies.reuse.run_cache import RunCache
-from fedsim.sweeps.outdated import is_written
+from fedsim.sweeps.one_run.outdated import is_written
 
 
 class Shorter(NamedTuple):

@@ -30,11 +30,11 @@ from fedsim.studies.folder.result import FINAL, TUNING
 from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.reuse.base_runs import base_runs
 from fedsim.studies.reuse.copies import copy_run, why_not_copied
-from fedsim.sweeps.checks import RunChecks
-from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import DATA_KEYS, Planned
-from fedsim.sweeps.naming import existing_names, member_key
-from fedsim.sweeps.outdated import (
+from fedsim.sweeps.checking.checks import RunChecks
+from fedsim.sweeps.one_run.index import Index
+from fedsim.sweeps.one_run.inputs import DATA_KEYS, Planned
+from fedsim.sweeps.one_run.naming import existing_names, member_key
+from fedsim.sweeps.one_run.outdated import (
     OUTDATED,
     announce,
     bring_back,

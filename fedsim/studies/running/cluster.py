@@ -1,4 +1,4 @@
-"""Runs the planned runs of a study on the Ray cluster at an address, as :mod:`fedsim.sweeps.cluster` describes."""
+"""Runs the planned runs of a study on the Ray cluster at an address; see :mod:`fedsim.sweeps.on_ray.cluster`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from fedsim.runs.storage.pause import Pause
 from fedsim.studies.planning.plan import PlannedRun
 from fedsim.studies.reuse.kept_states import keeping_states
 from fedsim.studies.running.launch import folders_of
-from fedsim.sweeps.checks import print_about_data, print_alike_once
-from fedsim.sweeps.cluster import ClusterRuns, join
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import Action, MemberRunner, next_action
-from fedsim.sweeps.stops import StoppedError
+from fedsim.sweeps.checking.checks import print_about_data, print_alike_once
+from fedsim.sweeps.on_ray.cluster import ClusterRuns, join
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.one_run.index import Index
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.members import Action, MemberRunner, next_action
+from fedsim.sweeps.one_run.stops import StoppedError
 
 
 @dataclass(frozen=True)

@@ -25,9 +25,18 @@ from fedsim.studies.reuse.run_cache import DryCache, not_copied, trial_key
 from fedsim.studies.running.cluster import ClusterLaunch
 from fedsim.studies.running.stage_runs import Launcher, StageRuns
 from fedsim.studies.running.stages import Stages
-from fedsim.sweeps.checks import print_alike_once
-from fedsim.sweeps.forecast import CONTINUE, REUSE, START, Forecast, Intent, after_edits, intent_of, unused_folder
-from fedsim.sweeps.members import MemberRunner
+from fedsim.sweeps.checking.checks import print_alike_once
+from fedsim.sweeps.checking.forecast import (
+    CONTINUE,
+    REUSE,
+    START,
+    Forecast,
+    Intent,
+    after_edits,
+    intent_of,
+    unused_folder,
+)
+from fedsim.sweeps.one_run.members import MemberRunner
 
 __all__: list[str] = []
 

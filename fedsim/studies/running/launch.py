@@ -23,15 +23,15 @@ from fedsim.runs.storage.pause import Pause
 from fedsim.studies.folder.result import TUNING
 from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.reuse.kept_states import keeping_states
-from fedsim.sweeps.checks import RunChecks, print_alike_once
+from fedsim.sweeps.checking.checks import RunChecks, print_alike_once
+from fedsim.sweeps.checking.other_seeds import OtherSeeds
 from fedsim.sweeps.command import _compose_sweep, _plugin_settings, runs_here
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.loader import SweepConfigLoader
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.naming import existing_names, member_key
+from fedsim.sweeps.one_run.members import MemberRunner
+from fedsim.sweeps.one_run.naming import existing_names, member_key
 from fedsim.sweeps.other_launchers import wrapping_launchers
-from fedsim.sweeps.other_seeds import OtherSeeds
 
 
 class Launch:

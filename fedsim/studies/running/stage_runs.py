@@ -18,8 +18,8 @@ from fedsim.studies.reuse.kept_states import telling_space
 from fedsim.studies.reuse.longer import continue_shorter
 from fedsim.studies.reuse.run_cache import RunCache
 from fedsim.studies.running.launch import complete_runs
-from fedsim.sweeps.outdated import describe
-from fedsim.sweeps.stops import Stop, StoppedError
+from fedsim.sweeps.one_run.outdated import describe
+from fedsim.sweeps.one_run.stops import Stop, StoppedError
 
 Launcher = Callable[..., None]
 """Makes runs in a folder, with the arguments of :meth:`fedsim.studies.running.launch.Launch.__call__`."""

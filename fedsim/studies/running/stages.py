@@ -38,8 +38,8 @@ from fedsim.studies.running.stage_runs import Launcher as Launcher
 from fedsim.studies.running.stage_runs import StageRuns
 from fedsim.studies.running.tuning import Tuning
 from fedsim.studies.running.tuning_criterion import DefaultCriterion
-from fedsim.sweeps.run_lines import print_hints
-from fedsim.sweeps.stops import Stop, StoppedError
+from fedsim.sweeps.one_run.run_lines import print_hints
+from fedsim.sweeps.one_run.stops import Stop, StoppedError
 
 
 class Beginning(NamedTuple):

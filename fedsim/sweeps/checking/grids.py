@@ -16,7 +16,7 @@ from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.configuration.other_files import is_own_group
 from fedsim.configuration.overrides import MAX_MEMBERS, expand, parse, read_words
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.sweeps.shared_settings import key_of
+from fedsim.sweeps.one_run.shared_settings import key_of
 
 
 def grid_words(params: Mapping[str, Any] | None) -> list[str]:

@@ -38,19 +38,19 @@ from fedsim.core.repeats import (
 from fedsim.runs.monitoring.progress import completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.trust import foreign_code
-from fedsim.sweeps.failures import Failure
-from fedsim.sweeps.fork_server import ForkServer
-from fedsim.sweeps.gpus import use_gpu
-from fedsim.sweeps.hydra_config import LazyConfig
-from fedsim.sweeps.libraries import SeenImports, own_packages
-from fedsim.sweeps.library_server import LIBRARY_SERVER
-from fedsim.sweeps.members import (
+from fedsim.sweeps.forking.fork_server import ForkServer
+from fedsim.sweeps.forking.gpus import use_gpu
+from fedsim.sweeps.forking.hydra_config import LazyConfig
+from fedsim.sweeps.forking.libraries import SeenImports, own_packages
+from fedsim.sweeps.forking.library_server import LIBRARY_SERVER
+from fedsim.sweeps.forking.processes import ALL_SIGNALS, Process, can_fork, start_process
+from fedsim.sweeps.forking.run_output import end_output, send, send_output
+from fedsim.sweeps.forking.serving import wait_for_launcher
+from fedsim.sweeps.one_run.failures import Failure
+from fedsim.sweeps.one_run.members import (
     MemberRunner,
 )
-from fedsim.sweeps.processes import ALL_SIGNALS, Process, can_fork, start_process
-from fedsim.sweeps.run_output import end_output, send, send_output
-from fedsim.sweeps.serving import wait_for_launcher
-from fedsim.sweeps.shared_data import DATA_FOLDER
+from fedsim.sweeps.one_run.shared_data import DATA_FOLDER
 
 if TYPE_CHECKING:
     from fedsim.simulation.engine import Simulation

@@ -27,7 +27,7 @@ from fedsim.core.repeats import run_warnings
 from fedsim.data.dataset import Dataset
 from fedsim.data.reading import Reading, applied_readings
 from fedsim.data.tables.folders import matches
-from fedsim.sweeps.temporary import temporary_folder
+from fedsim.sweeps.one_run.temporary import temporary_folder
 
 __all__: list[str] = []
 

@@ -1,6 +1,6 @@
 """Executes one run of a sweep, whose files are in a subfolder of the sweep's folder.
 
-Before the sweep starts, :mod:`fedsim.sweeps.checks` checks the parts of the run, an
+Before the sweep starts, :mod:`fedsim.sweeps.checking.checks` checks the parts of the run, an
 :class:`~fedsim.configuration.assemble.Assembly`. :class:`MemberRunner` then executes it.
 
 A sweep that was stopped can be started again, and several processes can work on one sweep at the same time. Therefore
@@ -46,12 +46,12 @@ from fedsim.runs.storage.directory import InUseError, check_free, in_use
 from fedsim.runs.storage.pause import Pause, PausedError
 from fedsim.runs.storage.recompute import announce, predecessor
 from fedsim.runs.storage.resuming import ChangedError, only_limits
-from fedsim.sweeps.inputs import Planned, data_key
-from fedsim.sweeps.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
-from fedsim.sweeps.outdated import Redo
-from fedsim.sweeps.run_lines import RunLines
-from fedsim.sweeps.shared_data import with_shared_data
-from fedsim.sweeps.stops import OtherProcessorError
+from fedsim.sweeps.one_run.inputs import Planned, data_key
+from fedsim.sweeps.one_run.naming import MemberKey, has_default_name, member_key, method_prefix, prefixed
+from fedsim.sweeps.one_run.outdated import Redo
+from fedsim.sweeps.one_run.run_lines import RunLines
+from fedsim.sweeps.one_run.shared_data import with_shared_data
+from fedsim.sweeps.one_run.stops import OtherProcessorError
 
 if TYPE_CHECKING:
     from fedsim.runs.simulate import Observer

@@ -17,7 +17,7 @@ from pathlib import Path
 from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.files import is_locked, lock_file
 from fedsim.runs.loading import MARKER
-from fedsim.sweeps.temporary import temporary_folder
+from fedsim.sweeps.one_run.temporary import temporary_folder
 
 __all__: list[str] = []
 

@@ -21,10 +21,10 @@ from fedsim.core.checks import check_int
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems import Problem
-from fedsim.sweeps.checks import RunChecks, print_alike_once
-from fedsim.sweeps.grids import overrides_of_runs
-from fedsim.sweeps.members import GRID_SWEEPERS, MemberRunner, Objective
-from fedsim.sweeps.naming import (
+from fedsim.sweeps.checking.checks import RunChecks, print_alike_once
+from fedsim.sweeps.checking.grids import overrides_of_runs
+from fedsim.sweeps.one_run.members import GRID_SWEEPERS, MemberRunner, Objective
+from fedsim.sweeps.one_run.naming import (
     MemberKey,
     existing_names,
     has_default_name,
@@ -33,7 +33,7 @@ from fedsim.sweeps.naming import (
     prefixed,
     subdir,
 )
-from fedsim.sweeps.shared_settings import fit, naming_the_method, optional_keys, without_unused
+from fedsim.sweeps.one_run.shared_settings import fit, naming_the_method, optional_keys, without_unused
 
 ONE_VALUE = ("seed", "out", "overwrite", "target")
 """Settings that must be equal for all runs of a search, because the search compares their results."""

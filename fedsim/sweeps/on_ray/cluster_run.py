@@ -18,12 +18,12 @@ from fedsim.runs.loading import IDENTITY_FILE, MARKER
 from fedsim.runs.provenance.ingredients import Difference
 from fedsim.runs.storage.final_states import has_room
 from fedsim.runs.storage.recompute import home
-from fedsim.sweeps.failures import Failure
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.node_run import Ended, NodeJob, read_files, rejection, write_files
-from fedsim.sweeps.outdated import set_aside
-from fedsim.sweeps.retries import FirstRun
-from fedsim.sweeps.shared_folder import is_held
+from fedsim.sweeps.on_ray.node_run import Ended, NodeJob, read_files, rejection, write_files
+from fedsim.sweeps.on_ray.shared_folder import is_held
+from fedsim.sweeps.one_run.failures import Failure
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.outdated import set_aside
+from fedsim.sweeps.one_run.retries import FirstRun
 
 __all__: list[str] = []
 

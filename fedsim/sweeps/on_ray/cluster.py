@@ -34,15 +34,15 @@ from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.provenance.ingredients import warn_of_values
 from fedsim.runs.results import format_seconds
 from fedsim.runs.storage.recompute import home
-from fedsim.sweeps.cluster_run import ClusterRun
-from fedsim.sweeps.failures import Failure, report_failure
-from fedsim.sweeps.index import Index
-from fedsim.sweeps.inputs import Inputs
-from fedsim.sweeps.members import MemberRunner, print_once
-from fedsim.sweeps.node_run import Command, Ended, Started, run_on_node
-from fedsim.sweeps.run_process import needs_own_process
-from fedsim.sweeps.shared_folder import offering
-from fedsim.sweeps.stops import Stop
+from fedsim.sweeps.forking.run_process import needs_own_process
+from fedsim.sweeps.on_ray.cluster_run import ClusterRun
+from fedsim.sweeps.on_ray.node_run import Command, Ended, Started, run_on_node
+from fedsim.sweeps.on_ray.shared_folder import offering
+from fedsim.sweeps.one_run.failures import Failure, report_failure
+from fedsim.sweeps.one_run.index import Index
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.members import MemberRunner, print_once
+from fedsim.sweeps.one_run.stops import Stop
 
 __all__: list[str] = []
 

@@ -26,7 +26,7 @@ from fedsim.runs.provenance.ingredients import Identity, Ingredients
 from fedsim.runs.provenance.record import RecordMaker
 from fedsim.runs.provenance.stored_files import CodeVersion
 from fedsim.runs.storage.resuming import stored_kernel
-from fedsim.sweeps.shared_data import with_shared_data
+from fedsim.sweeps.one_run.shared_data import with_shared_data
 
 __all__: list[str] = []
 

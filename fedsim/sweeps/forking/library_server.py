@@ -17,11 +17,11 @@ from typing import Any
 from fedsim.core.introspection import LIBRARIES, package_of
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import GivenCode
-from fedsim.sweeps.fork_server import SERVER_ERRORS, ForkServer
-from fedsim.sweeps.import_checks import has_loaded, import_safely
-from fedsim.sweeps.libraries import libraries_of, modules_in
-from fedsim.sweeps.processes import fork_server
-from fedsim.sweeps.run_output import send_output
+from fedsim.sweeps.forking.fork_server import SERVER_ERRORS, ForkServer
+from fedsim.sweeps.forking.import_checks import has_loaded, import_safely
+from fedsim.sweeps.forking.libraries import libraries_of, modules_in
+from fedsim.sweeps.forking.processes import fork_server
+from fedsim.sweeps.forking.run_output import send_output
 
 __all__: list[str] = []
 

@@ -22,10 +22,10 @@ from fedsim.runs.simulate import check_final_state, check_own_models
 from fedsim.runs.storage.summary import allowance_of
 from fedsim.runs.trust import foreign_code
 from fedsim.simulation.program import ServerProgram
-from fedsim.sweeps.inputs import Inputs, data_key
-from fedsim.sweeps.members import Action, MemberRunner, next_action
-from fedsim.sweeps.outdated import Redo, is_written, readable_runs, runs_once_at
-from fedsim.sweeps.stops import OtherProcessorError, Stop
+from fedsim.sweeps.one_run.inputs import Inputs, data_key
+from fedsim.sweeps.one_run.members import Action, MemberRunner, next_action
+from fedsim.sweeps.one_run.outdated import Redo, is_written, readable_runs, runs_once_at
+from fedsim.sweeps.one_run.stops import OtherProcessorError, Stop
 
 
 class RunChecks(Inputs):

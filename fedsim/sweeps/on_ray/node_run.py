@@ -27,10 +27,10 @@ from fedsim.runs.provenance.ingredients import THE_DATA, Change, Difference, Ide
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.storage.recompute import home
 from fedsim.runs.storage.resuming import ChangedError
-from fedsim.sweeps.failures import Failure
-from fedsim.sweeps.members import MemberRunner
-from fedsim.sweeps.outdated import readable_runs
-from fedsim.sweeps.shared_folder import is_held, trying
+from fedsim.sweeps.on_ray.shared_folder import is_held, trying
+from fedsim.sweeps.one_run.failures import Failure
+from fedsim.sweeps.one_run.members import MemberRunner
+from fedsim.sweeps.one_run.outdated import readable_runs
 
 __all__: list[str] = []
 
@@ -43,7 +43,7 @@ class Command:
 
     Args:
         runner: executes the runs.
-        lock: the file of :func:`~fedsim.sweeps.shared_folder.offering`.
+        lock: the file of :func:`~fedsim.sweeps.on_ray.shared_folder.offering`.
     """
 
     def __init__(self, runner: MemberRunner, lock: Path) -> None:

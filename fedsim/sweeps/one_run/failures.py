@@ -16,8 +16,8 @@ from fedsim.core.files import read_text
 from fedsim.core.repeats import without_numbers
 from fedsim.runs import is_complete, print_warning
 from fedsim.runs.storage.directory import RunDirectory
-from fedsim.sweeps.repeating import print_repetition
-from fedsim.sweeps.stops import Stop, stop_behind
+from fedsim.sweeps.one_run.repeating import print_repetition
+from fedsim.sweeps.one_run.stops import Stop, stop_behind
 
 __all__: list[str] = []
 

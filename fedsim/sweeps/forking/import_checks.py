@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from fedsim.core.introspection import is_user_code, package_of
 from fedsim.core.process.settings import process_settings
-from fedsim.sweeps.libraries import file_of
+from fedsim.sweeps.forking.libraries import file_of
 
 __all__: list[str] = []
 

@@ -3,7 +3,7 @@
 Python's own fork server would not do. A program has only one, whose processes would all get our blocked signals and the
 environment of its start. And it cannot fork a second server, which imports further modules.
 
-This is the launcher's side; :mod:`fedsim.sweeps.serving` runs in the server.
+This is the launcher's side; :mod:`fedsim.sweeps.forking.serving` runs in the server.
 
 A library is not imported here if its import starts a thread or CUDA, computes with torch, draws random numbers or keeps
 a file open. Runs get the environment variables, working directory and ``sys.path`` that the program has at the call. On
@@ -26,8 +26,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from fedsim.sweeps.serving import fork_process, serve, socket_of, wait_for
-from fedsim.sweeps.surroundings import Surroundings
+from fedsim.sweeps.forking.serving import fork_process, serve, socket_of, wait_for
+from fedsim.sweeps.forking.surroundings import Surroundings
 
 __all__: list[str] = []
 
@@ -45,7 +45,7 @@ import sys
 sys.path[:0] = [each for each in sys.argv[2:] if each not in sys.path]
 import fedsim.cli.preloading
 from multiprocessing.connection import Connection
-from fedsim.sweeps.serving import serve
+from fedsim.sweeps.forking.serving import serve
 serve(Connection(int(sys.argv[1])))
 """
 
@@ -172,6 +172,6 @@ class ForkServer:
 def _new_python(requests: Connection) -> subprocess.Popen[bytes]:
     """Start a server that searches neither the current folder nor the script's, which may have a foreign torch.py."""
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # such as -O; as in multiprocessing
-    of_fedsim = {str(Path(__file__).parents[2])} & set(map(os.path.abspath, sys.path))  # if it is not installed
+    of_fedsim = {str(Path(__file__).parents[3])} & set(map(os.path.abspath, sys.path))  # if it is not installed
     words = [spawn.get_executable(), *flags, "-P", "-c", _START, str(requests.fileno()), *of_fedsim]
     return subprocess.Popen(words, stdin=subprocess.DEVNULL, pass_fds=[requests.fileno()])

@@ -12,7 +12,7 @@ from fedsim.core.errors import FedsimError
 from fedsim.runs import is_complete, load
 from fedsim.runs.provenance.ingredients import Difference, Ingredients
 from fedsim.runs.storage.recompute import predecessor
-from fedsim.sweeps.members import Action
+from fedsim.sweeps.one_run.members import Action
 
 __all__: list[str] = []
 

@@ -21,8 +21,8 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
-from fedsim.sweeps.fork_server import SERVER_ERRORS, ForkedProcess, ForkServer
-from fedsim.sweeps.surroundings import changed_variables
+from fedsim.sweeps.forking.fork_server import SERVER_ERRORS, ForkedProcess, ForkServer
+from fedsim.sweeps.forking.surroundings import changed_variables
 
 Process = BaseProcess | ForkedProcess
 

@@ -12,7 +12,7 @@ from fedsim.core.errors import one_line
 from fedsim.runs.listing.plan_table import bounds, print_text, wrapped
 from fedsim.runs.pause_marks import PAUSED, PRUNED
 from fedsim.runs.status import DONE, FAILED, STOPPED, WAITING
-from fedsim.sweeps.members import Action
+from fedsim.sweeps.one_run.members import Action
 
 __all__ = ["Forecast", "Intent"]
 
@@ -37,7 +37,7 @@ class Intent(NamedTuple):
 
 
 def intent_of(action: Action, status: str, overwrite: bool) -> Intent:
-    """Return the intent for a stored run, given the result of :func:`~fedsim.sweeps.members.next_action`."""
+    """Return the intent for a stored run, given the result of :func:`~fedsim.sweeps.one_run.members.next_action`."""
     shown = WAITING if status in (DONE, PAUSED, PRUNED) else status
     if action is Action.SKIP:
         return Intent(REUSE, "complete", DONE)
