@@ -1,9 +1,8 @@
 """Studies: ``fedsim compare`` tunes several methods, and compares them on new seeds with one budget.
 
-A study is some sweeps and a report. ``file`` reads the study, ``trust`` rejects code that it names, ``plan`` turns it
-into checked runs, and ``launch`` or ``cluster`` runs them. ``stages`` calls ``tuning``, which has a ``search`` for each
-method, and makes the final runs; ``stage_runs`` keeps the runs of each stage. ``result`` writes the files, and
-``command`` calls all of these. ``sweeping`` runs a plain sweep from Python.
+A study is some sweeps and a report. ``definition`` reads it, ``planning`` turns it into checked runs, ``folder`` keeps
+its files, ``reuse`` finds stored runs, and ``running`` makes the others. Each of these imports only those before it,
+and ``command`` calls them. ``sweeping`` runs a plain sweep from Python.
 """
 
 from fedsim.studies.command import compare, main
