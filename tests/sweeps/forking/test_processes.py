@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
@@ -20,6 +21,7 @@ from support import wait_until
 
 import fedsim
 from fedsim.sweeps.forking import processes
+from fedsim.sweeps.forking.fork_server import _new_python
 from fedsim.sweeps.forking.gpus import GpuShares
 from fedsim.sweeps.forking.libraries import libraries_of
 from fedsim.sweeps.forking.library_server import LibraryServer
@@ -214,6 +216,14 @@ def test_a_process_gets_the_present_environment_and_folders_from_the_same_server
     assert answer(f"[{seen}]") == ["2", None, os.getcwd()]
     assert answer("__import__('lab_here').__file__") == os.path.abspath("lab_here.py")
     assert fork_server() is server
+
+
+def test_a_new_server_gets_the_folder_of_a_fedsim_that_is_only_on_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = str(Path(fedsim.__file__).parents[1])
+    monkeypatch.setattr(sys, "path", [folder, *sys.path])
+    with mock.patch("subprocess.Popen") as start:
+        _new_python(mock.Mock(fileno=lambda: 7))
+    assert start.call_args.args[0][-2:] == ["7", folder]
 
 
 def test_a_variable_that_torch_reads_at_its_import_takes_effect(monkeypatch: pytest.MonkeyPatch) -> None:
