@@ -55,3 +55,13 @@ def test_an_unclear_order_among_several_formats_needs_the_setting(tmp_path: Path
 def test_each_file_has_its_own_decimal_mark_beside_a_word_for_gaps(tmp_path: Path, point: str) -> None:
     data = load(tmp_path, [["unknown", *["1,5"] * 5], [point] * 6], missing=["unknown"], fill="zero")
     assert values(data) == [0, *[1.25] * 6, *[1.5] * 5]
+
+
+@pytest.mark.filterwarnings("error::pandas.errors.PerformanceWarning")
+def test_files_with_many_columns_are_read_without_a_warning_of_pandas(tmp_path: Path) -> None:
+    for site in range(2):
+        columns = {f"x{at}": [at + site + row / 2 for row in range(6)] for at in range(132)}
+        pd.DataFrame(columns | {"y": [0, 1] * 3}).to_csv(tmp_path / f"site{site}.csv", index=False)
+    data = TableFile(str(tmp_path), client="file").load()
+    assert data.train_x.shape[1] == 132
+    assert values(data) == sorted(site + row / 2 for site in range(2) for row in range(6))

@@ -56,7 +56,8 @@ def read_parts(
         table.files = [name]
     if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
         for at, name in enumerate(_site_names(found.train, found.test)):
-            tables[at] = replace(tables[at], frame=tables[at].frame.assign(**{FILE: name}))
+            frame = tables[at].frame  # with over 100 columns, `assign` would print a PerformanceWarning
+            tables[at] = replace(tables[at], frame=pd.concat([frame, pd.Series(name, frame.index, name=FILE)], axis=1))
     parts = [joined(where, each) for each in (tables[:count], tables[count:]) if each]
     _report_files(parts[0], found)
     return parts
