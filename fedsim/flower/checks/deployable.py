@@ -71,5 +71,5 @@ def check_settings(assembly: Assembly, settings: DeploymentSettings) -> None:
         "test examples at the sites; add problem.client_test=0.2": assembly.client_eval_every
         or assembly.problem.client_parts,
     }
-    for what in (what for what, is_there in needs.items() if not is_there):
-        raise ConfigError(f"deployment.evaluate_only=true: needs {what}")
+    if missing := [what for what, is_there in needs.items() if not is_there]:
+        raise ConfigError(f"deployment.evaluate_only=true: needs {missing[0]}")
