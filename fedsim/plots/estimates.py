@@ -15,7 +15,7 @@ from fedsim.plots.lines import Looks
 from fedsim.plots.style import format_axes, format_frame, format_logarithmic_ticks, ink, propose_ylim, tick_size
 from fedsim.plots.text import literal, wrapped
 from fedsim.plots.theme import setting
-from fedsim.runs.grouping.paired import Estimate
+from fedsim.runs.grouping.paired import Estimate, neutral_value
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.reference import is_reference
 
@@ -54,7 +54,7 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, looks: Looks, scale: 
         looks: of the methods.
         scale: factor for differences, such as 100 for points of accuracy.
     """
-    order, neutral, ends = ratio_rows(ranking, looks), float(ranking.relative), []
+    order, neutral, ends = ratio_rows(ranking, looks), neutral_value(ranking.relative), []
     decimals = _decimals([ranking.pair(label, baseline).estimate for label in order if label != baseline], scale)
     if ranking.relative:
         ax.set_xscale("log")

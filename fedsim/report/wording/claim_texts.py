@@ -15,7 +15,7 @@ from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_na
 from fedsim.report.wording.sentences import _QUALIFIERS, _count, _name
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS
-from fedsim.runs.grouping.paired import ALPHA, Estimate
+from fedsim.runs.grouping.paired import ALPHA, Estimate, neutral_value
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []
@@ -112,7 +112,7 @@ def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
     limits = [f"{line}." for line in _limits(result, each)]
     if math.isnan(judgement.effect.value):
         return " ".join([start, *limits])
-    is_behind = judgement.effect.value < judgement.relative
+    is_behind = judgement.effect.value < neutral_value(judgement.relative)
     shown, ahead, behind = (_for_the_rival(each), rival, method) if is_behind else (each, method, rival)
     value, interval = _numbers(shown)
     value = _QUALIFIERS[shown.judgement.effect.bound] + value

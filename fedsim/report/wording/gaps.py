@@ -9,7 +9,7 @@ from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.wording.overview import estimate_texts
 from fedsim.report.wording.sentences import _QUALIFIERS, _count, _name
-from fedsim.runs.grouping.paired import Estimate
+from fedsim.runs.grouping.paired import Estimate, neutral_value
 from fedsim.runs.grouping.ranking import Ranking
 
 __all__: list[str] = []
@@ -33,7 +33,7 @@ def gap_of(ranking: Ranking, other: str, measure: str, percent: bool) -> Gap | N
     best, in_points = ranking.order[0], percent and measure not in COSTS
     # In this order, a lead is positive, or a ratio above 1.
     estimate = (ranking.pair(best, other) if ranking.larger_is_better else ranking.pair(other, best)).estimate
-    only_seems_cheaper = estimate.bound == ">" and estimate.value < ranking.relative
+    only_seems_cheaper = estimate.bound == ">" and estimate.value < neutral_value(ranking.relative)
     if not ranking.reached(other) or math.isnan(estimate.value) or only_seems_cheaper:
         return None
     value, low, high = (text.removeprefix("+") for text in estimate_texts(ranking, estimate, in_points))
@@ -84,9 +84,10 @@ def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_tes
             text = f"reaches the target with {theirs}, and {_name(best)} with {ours}"
         return f"{text}; the gap {significance(ranking, other)}" if with_test else text
     text, details = gap.form.format(gap.number), []
+    excludes_a_tie = gap.estimate.low > neutral_value(ranking.relative)
     if gap.estimate.bound:
         details.append("a run that misses the target counts with its whole budget")
-    elif gap.interval and gap.estimate.low > ranking.relative and not ranking.beats_uncorrected(best, other):
+    elif gap.interval and excludes_a_tie and not ranking.beats_uncorrected(best, other):
         # The interval has no width, and the test has used the step between evaluations instead.
         details.append("the gap is the same with all seeds, and may come from the spacing of evaluations")
     elif gap.interval:

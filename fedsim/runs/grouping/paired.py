@@ -174,6 +174,11 @@ def _unpaired(*samples: np.typing.NDArray[np.float64]) -> tuple[float, float, fl
     return mean, math.sqrt(total), 1 / shares
 
 
+def neutral_value(relative: bool) -> float:
+    """Return the ratio, or else the difference, of two equal numbers."""
+    return float(relative)
+
+
 def _estimate(
     mean: float, error: float, freedom: float, relative: bool, bound: Bound, alpha: float = ALPHA
 ) -> Estimate:

@@ -22,6 +22,7 @@ from fedsim.runs.grouping.paired import (
     _telling,
     _wins_and_losses,
     bound_of,
+    neutral_value,
 )
 
 __all__: list[str] = []
@@ -94,7 +95,7 @@ def claim_outcome(judgements: Iterable[Judgement]) -> Finding:
 
 
 def _finding(lead: Estimate, relative: bool) -> Finding:
-    tie = 1.0 if relative else 0.0
+    tie = neutral_value(relative)
     if lead.low > tie:
         return "confirmed"
     if lead.high < tie:

@@ -18,6 +18,7 @@ from fedsim.runs.grouping.paired import (
     compare_pair,
     estimate,
     holm,
+    neutral_value,
     seeds_needed,
 )
 
@@ -107,7 +108,7 @@ class Ranking:
         return compare_pair(ours, theirs, relative=self.relative, larger_is_better=self.larger_is_better)
 
     def _is_ahead(self, label: str, other: str) -> bool:
-        return (self._compare(label, other).estimate.value > float(self.relative)) == self.larger_is_better
+        return (self._compare(label, other).estimate.value > neutral_value(self.relative)) == self.larger_is_better
 
     @cached_property
     def _p_of_winner(self) -> float:
