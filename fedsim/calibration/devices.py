@@ -13,6 +13,7 @@ from fedsim.calibration.measured import gradients_per_step, is_dropin, measured_
 from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import SHORTEST
+from fedsim.core.name_lists import shortened
 from fedsim.devices.network import BYTES_PER_MEGABIT
 from fedsim.devices.step_terms import MEASURED_RULE, extra_seconds, rule_name, untimed
 from fedsim.runs import Run
@@ -188,7 +189,6 @@ def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
 
 def _named(clients: Iterable[object]) -> str:
     """Return a text such as ``clients 0, 2``."""
-    names = [str(each) for each in clients]
-    more = f" and {len(names) - 8} more" if len(names) > 8 else ""
+    names = list(clients)
     noun = "clients" if len(names) > 1 else "client"
-    return f"{noun} {', '.join(names[:8])}{more}"
+    return f"{noun} {shortened(names)}"

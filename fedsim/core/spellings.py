@@ -6,6 +6,7 @@ import unicodedata
 from collections.abc import Iterable
 
 from fedsim.core.errors import warn_once
+from fedsim.core.name_lists import shortened
 
 MOST_QUOTED = 3
 
@@ -21,9 +22,7 @@ def warn_of_similar_names(where: str, names: Iterable[str]) -> None:
             pairs.append((first, name))
     if not pairs:
         return
-    quoted = ", ".join(_quoted(*pair) for pair in pairs[:MOST_QUOTED])
-    if len(pairs) > MOST_QUOTED:
-        quoted += f", and {len(pairs) - MOST_QUOTED:,} more"
+    quoted = shortened([_quoted(*pair) for pair in pairs], MOST_QUOTED)
     warn_once(
         f"{where}: names differ only in letter case or Unicode form: {quoted}; "
         "spell them the same if they mean one client, or else rename one"

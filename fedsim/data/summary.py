@@ -1,15 +1,14 @@
-"""Sums up users' names and counts for messages about data."""
+"""Sums up users' names and counts for messages."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
+from fedsim.core.name_lists import LISTED, shortened
+
 WARNING = "warning: "
 """The beginning of a note that was also logged as a warning."""
-
-LISTED = 8
-"""Number of names after which a list in a message is cut short."""
 
 UNLABELLED = "without a label, first"
 """A part of the note that ``skip_unlabelled`` has left out rows."""
@@ -18,8 +17,8 @@ UNLABELLED = "without a label, first"
 def listed(names: Iterable[Any], limit: int | None = LISTED) -> str:
     """Return the first ``limit`` names on one line, and how many others there are."""
     every = list(names)
-    first = ", ".join(map(shown, every[:limit]))
-    return first if limit is None or len(every) <= limit else f"{first} and {len(every) - limit:,} more"
+    every[:limit] = map(shown, every[:limit])
+    return shortened(every, limit)
 
 
 def shown(value: Any) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedsim.core.name_lists import shortened
 from fedsim.training import TaskInput
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ class TaskGroup:
 
     def __str__(self) -> str:
         clients, ids = [task.client for task in self.tasks], [task.id for task in self.tasks]
-        return f"clients {_shortened(clients)}, tasks {_shortened(ids)}"
+        return f"clients {shortened(clients)}, tasks {shortened(ids)}"
 
 
 class TaskQueue:
@@ -174,9 +175,3 @@ def _largest_group(task: TaskInput) -> int:
 def _cost_in_steps(task: TaskInput) -> int:
     """Return the duration of a task in units of a local step. Starting a task takes about as long as one step."""
     return task.steps + 1
-
-
-def _shortened(numbers: Sequence[int], limit: int = 8) -> str:
-    """Return the first numbers as text, for example ``1, 2, 3 and 5 more``."""
-    shown = ", ".join(map(str, numbers[:limit]))
-    return shown if len(numbers) <= limit else f"{shown} and {len(numbers) - limit} more"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.name_lists import shortened
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.data.dataset import Dataset
 from fedsim.data.examples import Examples
@@ -345,16 +346,11 @@ def divide_model(
             raise ConfigError("problem.buffers=local: has no effect, the model has no running statistics")
         private_names |= set(statistics)
     elif statistics and not keeps_all:
-        remarks.append(f"the server averages the model's running statistics: {_first_names(statistics)}")
+        remarks.append(f"the server averages the model's running statistics: {shortened(statistics, 4)}")
     if counters:
-        remarks.append(f"reset in each task: {_first_names(counters)}")
+        remarks.append(f"reset in each task: {shortened(counters, 4)}")
     sharing = Sharing(layout, initial, private_names) if private_names or statistics else None
     if sharing is not None and private_names:
         items = f"{len(sharing.private_positions)} of {layout.size} numbers"
-        remarks.append(f"clients do not send {items} of their models: {_first_names(sharing.private_names)}")
+        remarks.append(f"clients do not send {items} of their models: {shortened(sharing.private_names, 4)}")
     return sharing, counters, (*remarks, *warn_of_evaluation_mode(flat.module))
-
-
-def _first_names(names: Sequence[str]) -> str:
-    """The first four names as a text, with the number of further names."""
-    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")

@@ -17,6 +17,7 @@ from matplotlib.figure import Figure
 
 from fedsim.core.errors import one_line
 from fedsim.core.outputs import is_output, output
+from fedsim.data.summary import counted
 from fedsim.plots.fonts import families_for
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style
@@ -28,7 +29,7 @@ from fedsim.report.computed.site_results import CHANCE, MOST_ROWS, Site, SiteRes
 from fedsim.report.computed.site_statistics import FEWEST_UNITS, Gain
 from fedsim.report.wording.opening import warning_notes
 from fedsim.report.wording.overview import column_key
-from fedsim.report.wording.sentences import _count, _names
+from fedsim.report.wording.sentences import named_few
 from fedsim.report.wording.site_verdict import site_verdict
 from fedsim.report.wording.tables import TextTable
 from fedsim.report.writing.figures import save_both
@@ -168,20 +169,20 @@ class SiteReport:
             notes.insert(0, f"{results.name}: {_MEANINGS[results.metric]}; 0.5 is chance, and 1 is perfect")
         if results.deployed:
             notes.append(
-                f"the nodes of {_names(results.deployed)} report these numbers without noise, outside any privacy "
+                f"the nodes of {named_few(results.deployed)} report these numbers without noise, outside any privacy "
                 "guarantee; a site without a number has no test rows, or has not replied"
             )
         if not any(site.test_rows for site in results.clients):
             notes.append("the test set has no rows of these sites; set problem.client_test=0.2")
-        counted = {
+        folds_at = {
             site.name: min(len(folds) for seeds in site.scores.values() for folds in seeds.values())
             for site in results.clients
             if site.scores
         }
         if results.folds > 1:
             notes.append("test rows are summed over all folds; training rows are those of one fold")
-        if short := [f"{name} ({count})" for name, count in counted.items() if count < results.folds]:
-            notes.append(f"fewer than {results.folds} folds have a {results.metric} at {_names(short)}")
+        if short := [f"{name} ({count})" for name, count in folds_at.items() if count < results.folds]:
+            notes.append(f"fewer than {results.folds} folds have a {results.metric} at {named_few(short)}")
         hashes = {(fold_of(runs[0]), str(runs[0].manifest.get("data_sha256"))) for runs in results.groups.values()}
         if len(hashes) > len({fold for fold, _ in hashes}):
             notes.append("the groups have different data, so their test rows may differ")
@@ -197,10 +198,10 @@ class SiteReport:
             "could show: the smallest true gain that the data would detect with 80 % power",
         ]
         if results.left_out:
-            notes.append(f"the mean leaves out {_names(results.left_out)}: too few test {units} for equal weight")
+            notes.append(f"the mean leaves out {named_few(results.left_out)}: too few test {units} for equal weight")
         if few := sum(site.test_units < FEWEST_UNITS for site in results.clients):
             notes.append(
-                f"{_count(few, 'site')} with fewer than {FEWEST_UNITS} test {units}: too few for a confidence interval"
+                f"{counted(few, 'site')} with fewer than {FEWEST_UNITS} test {units}: too few for a confidence interval"
             )
         has_parts = any(
             len(score.without)

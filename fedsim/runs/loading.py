@@ -13,6 +13,7 @@ from fedsim.core.log import read_part
 from fedsim.core.repeats import PREFIX, keep_for_run
 from fedsim.core.shell import override
 from fedsim.core.terminal import print_wrapped
+from fedsim.data.summary import counted
 from fedsim.legacy.migrations import FormatError, format_of, upgrade
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.results import Run, read_mapping
@@ -151,7 +152,7 @@ def load_runs(directories: Iterable[Path], warn: Warn = print_warning, unfinishe
     with_manifest = [path for path in paths.values() if (path / "manifest.json").exists()]
     without_manifest = [path for path in paths.values() if not (path / "manifest.json").exists()]
     if without_manifest and not unfinished:
-        count = f"{len(without_manifest)} unfinished run{'s' if len(without_manifest) > 1 else ''}"
+        count = counted(len(without_manifest), "unfinished run")
         warn(f"{count} left out (no manifest.json): {', '.join(map(str, without_manifest))}")
         without_manifest = []
     runs, errors = [], []

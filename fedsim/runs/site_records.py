@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fedsim.core.errors import one_line
+from fedsim.core.name_lists import joined
 
 __all__: list[str] = []
 
@@ -57,12 +58,10 @@ def site_records(summary: Mapping[str, Any]) -> list[SiteRecord]:
 
 def named_clients(clients: Iterable[int]) -> str:
     """Return a text such as ``client 2`` or ``clients 0, 1 and 2``."""
-    names = list(map(str, clients))
-    if len(names) > MOST_SITES:
-        names[MOST_SITES:] = [f"{len(names) - MOST_SITES} more"]
+    names = list(clients)
     if len(names) < 2:
         return f"client {names[0]}" if names else "no client"
-    return f"clients {', '.join(names[:-1])} and {names[-1]}"
+    return f"clients {joined(names, MOST_SITES)}"
 
 
 def evaluated_sites(summary: Mapping[str, Any]) -> str:

@@ -97,7 +97,7 @@ def test_a_table_that_is_read_again_warns_again(caplog):
     for _ in range(2):
         warn_once.cache_clear()
         TraceCompute("devices.csv")
-    assert caplog.text.count("'a' and 'A', 'b' and 'B', 'c' and 'C', and 2 more;") == 2
+    assert caplog.text.count("'a' and 'A', 'b' and 'B', 'c' and 'C' and 2 more;") == 2
 
 
 def test_spellings_in_the_table_of_presence_are_quoted_before_its_error(caplog):

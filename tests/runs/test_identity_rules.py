@@ -70,7 +70,7 @@ STORED = {
         (code(a="1y", b="1x"), []),
         (code(a="2x", b="1y"), ["the code of a.py"]),
         (code(a="2x", c="1x"), ["the code of a.py, b.py, c.py"]),
-        (code(a="2x", c="1x", d="1x", e="1x"), ["the code of a.py, b.py, c.py and 2 other files"]),
+        (code(a="2x", c="1x", d="1x", e="1x"), ["the code of a.py, b.py, c.py and 2 more"]),
         ({"own_code": {"a.py": "2x"}, "own_statements": {}}, ["the code of a.py"]),
         ({"code_sha256": "other", "code": None}, ["the code of fedsim or of the user's classes"]),
         ({"traces": {"Trace": "2", "New": "1"}}, ["the content of t.csv"]),

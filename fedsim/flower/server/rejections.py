@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection
 
 from fedsim.core.errors import one_line
-from fedsim.runs.site_records import MOST_SITES
+from fedsim.core.name_lists import shortened
 
 __all__: list[str] = []
 
@@ -46,9 +46,7 @@ class Rejections:
             sites_by_reason[reason].append(self._site(node) or f"node {node}")
         text = ""
         for reason, sites in sites_by_reason.items():
-            if len(sites) > MOST_SITES:
-                sites[MOST_SITES:] = [f"{len(sites) - MOST_SITES} more"]
-            text += f"; rejected: {reason} ({', '.join(sites)})"
+            text += f"; rejected: {reason} ({shortened(sites)})"
         return text
 
     def _site(self, node: int) -> str:

@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.gpu_errors import SMALLER_MODEL, is_gpu_full
+from fedsim.core.name_lists import shortened
 from fedsim.core.randomness import seeded
 from fedsim.problems.torch_modules.frozen import is_huggingface, shared_weights
 from fedsim.problems.torch_modules.references import deep_copy
@@ -76,7 +77,7 @@ def warn_of_evaluation_mode(module: nn.Module) -> tuple[str, ...]:
     names = parts_in_evaluation_mode(module)
     if not names:
         return ()
-    shown = ", ".join(f"'{name}'" for name in names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+    shown = shortened([f"'{name}'" for name in names], 4)
     line = (
         f"model: these parts are trained in evaluation mode, without dropout and updates of running statistics: "
         f"{shown}; call train() on the model unless this is intended"

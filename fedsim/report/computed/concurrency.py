@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.core.concurrency import ALLOWANCE, Allowance
 from fedsim.core.errors import FedsimError
+from fedsim.core.name_lists import shortened
 from fedsim.core.warning_kinds import Warned
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, Interval, over_seeds, without_references
@@ -78,8 +79,7 @@ def unequal_concurrency(allowed: Mapping[str, Allowance]) -> list[str]:
 
 
 def _listed(labels: list[str]) -> str:
-    names = [f'"{each}"' if "," in each else each for each in labels]
-    return ", ".join(names) if len(names) <= 4 else f"{', '.join(names[:3])} and {len(names) - 3} others"
+    return shortened([f'"{each}"' if "," in each else each for each in labels], 4)
 
 
 def _allowance(run: Run) -> Allowance | None:

@@ -13,7 +13,7 @@ from fedsim.report.computed.rounding import NONE
 from fedsim.report.computed.varied import Ablation
 from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_words, p_text, pair_text
 from fedsim.report.wording.paper import with_cases
-from fedsim.report.wording.sentences import _name, _names
+from fedsim.report.wording.sentences import named, named_few
 from fedsim.report.wording.tables import Cell, PaperTable
 
 __all__: list[str] = []
@@ -30,14 +30,14 @@ def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
                 value: [other for other in ranking.order if ranking.beats(value, other)] for value in ranking.order
             }
             if winner := next((value for value in beaten if beaten[value]), None):
-                winner, losers = each.value_name(winner), _names(list(map(each.value_name, beaten[winner])))
-                clauses.append(f"for {_name(each.method)}, {_name(winner)} is significantly better than {losers}")
+                winner, losers = each.value_name(winner), named_few(list(map(each.value_name, beaten[winner])))
+                clauses.append(f"for {named(each.method)}, {named(winner)} is significantly better than {losers}")
             else:
                 (level if ranking.is_tested else untested).append(each.method)
         if level:
-            clauses.append(f"for {_names(level)}, no two values differ significantly")
+            clauses.append(f"for {named_few(level)}, no two values differ significantly")
         if untested:
-            clauses.append(f"for {_names(untested)}, too few seeds have a result for a test")
+            clauses.append(f"for {named_few(untested)}, too few seeds have a result for a test")
         subject = f"Effect of {own[0].outcome.case.setting_name} on the {_title(own[0])}"
         if scenario:
             subject += f" ({scenario})"

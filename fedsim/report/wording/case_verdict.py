@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
+from fedsim.data.summary import counted
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.computed.outcome import Outcome
 from fedsim.report.wording.gaps import Gap, baseline_text, gap_of, runner_up, trailing_baseline
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
 from fedsim.report.wording.overview import LAST_FIFTH, goal_text, metric_name, metric_words
-from fedsim.report.wording.sentences import _count, _name, _names, _opening, named_or_counted
+from fedsim.report.wording.sentences import as_subject, named, named_few, named_or_counted
 from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, mean_text, seeds_text
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.paired import FEWEST_SEEDS, Estimate
@@ -76,9 +77,9 @@ def _where(found: Sequence[Case], cases: int) -> str:
     """Return ``in`` some scenarios, or ``with`` some values of the varied setting."""
     if len(found) == cases > 1:
         return "in both cases" if cases == 2 else f"in all {cases} cases"
-    names = _names([each.shown_label for each in found])
+    names = named_few([each.shown_label for each in found])
     if len(names) > 40:
-        return f"in {_count(len(found), 'case')}"
+        return f"in {counted(len(found), 'case')}"
     return f"in {names}" if found[0].scenario else f"with {names}"
 
 
@@ -86,7 +87,7 @@ def _leaders(outcomes: Sequence[Outcome], cases: int, verb: str) -> str:
     """Return which methods lead in which of so many ``cases``, the most frequent first."""
     leads = defaultdict(list)
     for each in outcomes:
-        leads[_name(_ranking(each).order[0])].append(each.case)
+        leads[named(_ranking(each).order[0])].append(each.case)
     texts: list[str] = []
     for name, own in sorted(leads.items(), key=lambda each: -len(each[1])):
         if len("".join(texts)) > 80:
@@ -133,14 +134,14 @@ def _gap_sentences(outcomes: Sequence[Outcome]) -> list[Aside]:
         subject = baseline_text(_only_name(baselines))
         if is_one:
             subject = f"the runner-up, {subject},"
-        text = f"{_opening(subject)} {_gaps(baselines, len(outcomes))}"
+        text = f"{as_subject(subject)} {_gaps(baselines, len(outcomes))}"
         sentences.append(Aside(f"{text}; this {_significance(baselines, len(outcomes))}.", ANSWER))
     return sentences
 
 
 def _only_name(behind: Behind) -> str:
     label, *others = {label for _, label in behind}
-    return "" if others else _name(label)
+    return "" if others else named(label)
 
 
 def _significance(behind: Behind, cases: int) -> str:

@@ -6,13 +6,14 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
+from fedsim.data.summary import counted
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.claims import ClaimResult, PlannedComparison
 from fedsim.report.computed.measures import OWN, WORDS
 from fedsim.report.computed.rounding import NONE, difference_texts, number_text
 from fedsim.report.wording.opening import Aside
 from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_name
-from fedsim.report.wording.sentences import _QUALIFIERS, _count, _name
+from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS
 from fedsim.runs.grouping.paired import ALPHA, Estimate, neutral_value
@@ -51,7 +52,7 @@ def _tally(results: Sequence[ClaimResult]) -> str:
 
 
 def _against(each: PlannedComparison) -> str:
-    text = f"Against {_name(each.against)}"
+    text = f"Against {named(each.against)}"
     if each.case:
         text += f" ({each.case})"
     return text
@@ -107,7 +108,7 @@ def _correction(result: ClaimResult) -> str:
 
 
 def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
-    judgement, method, rival = each.judgement, _name(result.claim.method), _name(each.against)
+    judgement, method, rival = each.judgement, named(result.claim.method), named(each.against)
     start = f"{_against(each)}: {judgement.outcome}."
     limits = [f"{line}." for line in _limits(result, each)]
     if math.isnan(judgement.effect.value):
@@ -115,7 +116,7 @@ def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
     is_behind = judgement.effect.value < neutral_value(judgement.relative)
     shown, ahead, behind = (_for_the_rival(each), rival, method) if is_behind else (each, method, rival)
     value, interval = _numbers(shown)
-    value = _QUALIFIERS[shown.judgement.effect.bound] + value
+    value = QUALIFIERS[shown.judgement.effect.bound] + value
     if each.by in CLAIM_COSTS and judgement.relative:
         multiple = WORDS[each.by].multiple if each.by in WORDS else f"as many {each.by}"
         effect = f"{behind} needs {value} times {multiple} as {ahead} to reach {_goal(each)}"
@@ -123,7 +124,7 @@ def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
         size = f"a factor of {value}" if judgement.relative else value
         effect = f"The lead of {ahead} is {size} in {_measure(each)}"
     details = [f"{_level(each)} confidence interval {interval}"] if interval else []
-    details.append(f"{method} wins {judgement.wins} of {_count(judgement.seeds)}")
+    details.append(f"{method} wins {judgement.wins} of {counted(judgement.seeds, 'seed')}")
     return " ".join([start, f"{effect} ({'; '.join(details)}).", *limits])
 
 
@@ -140,9 +141,9 @@ def _limits(result: ClaimResult, each: PlannedComparison) -> list[str]:
     judgement, labels = each.judgement, (result.claim.method, each.against)
     missing = {"": (), "<": labels[:1], ">": labels[1:], "~": labels}[judgement.effect.bound]
     flaws = {**dict.fromkeys(missing, "misses the target with at least one seed"), **each.flaws}
-    lines = [f"{_name(label)} {flaw}, so it cannot win" for label, flaw in flaws.items()]
+    lines = [f"{named(label)} {flaw}, so it cannot win" for label, flaw in flaws.items()]
     if judgement.both_missed:
-        lines.append(f"Left out: {_count(judgement.both_missed)} with which both miss the target")
+        lines.append(f"Left out: {counted(judgement.both_missed, 'seed')} with which both miss the target")
     if math.isnan(judgement.effect.low) and (telling := judgement.seeds - judgement.both_missed):
         lines.append(f"{'One seed gives' if telling == 1 else 'Two seeds with the same gap give'} no interval")
     return [*lines, *each.remarks]

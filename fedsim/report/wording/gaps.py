@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from fedsim.data.summary import counted
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.wording.overview import estimate_texts
-from fedsim.report.wording.sentences import _QUALIFIERS, _count, _name
+from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.runs.grouping.paired import Estimate, neutral_value
 from fedsim.runs.grouping.ranking import Ranking
 
@@ -44,7 +45,7 @@ def gap_of(ranking: Ranking, other: str, measure: str, percent: bool) -> Gap | N
     else:
         form = "is behind by a factor of {}"
     interval = "" if estimate.bound or math.isnan(estimate.low) else f"95 % confidence interval {low} to {high}"
-    return Gap(estimate, form, _QUALIFIERS[estimate.bound] + value, interval)
+    return Gap(estimate, form, QUALIFIERS[estimate.bound] + value, interval)
 
 
 def runner_up(ranking: Ranking) -> str | None:
@@ -78,10 +79,10 @@ def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_tes
     """Return what follows the name of a method in a sentence on its gap, without a full stop."""
     best, gap = ranking.order[0], gap_of(ranking, other, measure, percent)
     if gap is None:
-        ours, theirs = (f"{ranking.reached(each)} of {_count(len(ranking.samples[each]))}" for each in (best, other))
-        text = f"never reaches the target, which {_name(best)} reaches with {ours}"
+        ours, theirs = (f"{ranking.reached(x)} of {counted(len(ranking.samples[x]), 'seed')}" for x in (best, other))
+        text = f"never reaches the target, which {named(best)} reaches with {ours}"
         if ranking.reached(other):
-            text = f"reaches the target with {theirs}, and {_name(best)} with {ours}"
+            text = f"reaches the target with {theirs}, and {named(best)} with {ours}"
         return f"{text}; the gap {significance(ranking, other)}" if with_test else text
     text, details = gap.form.format(gap.number), []
     excludes_a_tie = gap.estimate.low > neutral_value(ranking.relative)

@@ -7,9 +7,11 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from fedsim.core.name_lists import joined
+from fedsim.data.summary import counted
 from fedsim.report.computed.site_results import MOST_ROWS, NOTHING, Site, SiteResults
 from fedsim.report.wording.opening import Aside
-from fedsim.report.wording.sentences import MOST_NAMES, _count, _joined, _name, _names
+from fedsim.report.wording.sentences import MOST_NAMES, named, named_few
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.site_records import IF_NOT_TRAINED
 
@@ -54,7 +56,7 @@ def _measured_at_sites(results: SiteResults) -> list[str]:
     labels = sorted(results.deployed, key=lambda label: -results.sign * results.mean(label))[:MOST_NAMES]
     means, of_server = [], []
     for label in labels:
-        name = f" for {_name(label)}" if len(results.groups) > 1 else ""
+        name = f" for {named(label)}" if len(results.groups) > 1 else ""
         count = sum(label in site.scores for site in results.clients)
         means.append(
             f"{results.text(results.mean(label))}{name} ({count} of {len(results.groups[label][0].clients)} sites)"
@@ -63,8 +65,8 @@ def _measured_at_sites(results: SiteResults) -> list[str]:
         of_server.append(results.text(float(np.mean(finals or math.nan))))
     return (
         [
-            f"On the sites' own {results.part} rows, the mean final {results.metric} is {_joined(means)}",
-            f"On the server's test set it is {_joined(of_server)}, which is {IF_NOT_TRAINED}",
+            f"On the sites' own {results.part} rows, the mean final {results.metric} is {joined(means)}",
+            f"On the server's test set it is {joined(of_server)}, which is {IF_NOT_TRAINED}",
         ]
         if labels
         else []
@@ -74,14 +76,14 @@ def _measured_at_sites(results: SiteResults) -> list[str]:
 def _mean_gain(results: SiteResults, label: str) -> str:
     gain, text = results.mean_gain(label), results.text
     kept = [site for site in results.clients if site.name not in results.left_out]
-    sites = _count(sum(bool(results.gain(site, label).answer) for site in kept), "site")
-    sites += f"; too small to count: {_names(results.left_out)}" if results.left_out else ""
+    sites = counted(sum(bool(results.gain(site, label).answer) for site in kept), "site")
+    sites += f"; too small to count: {named_few(results.left_out)}" if results.left_out else ""
     interval = (
         "no interval"
         if math.isnan(gain.low)
         else f"95 % confidence interval {text(gain.low, '+')} to {text(gain.high, '+')}"
     )
-    method = f"with {_name(label)} instead of training alone"
+    method = f"with {named(label)} instead of training alone"
     if gain.answer != "unclear":
         amount = f"{text(abs(gain.value))} in {results.metric}"
         return f"On average, a site {gain.answer} {amount} {method} ({interval}, {sites})"
@@ -126,7 +128,7 @@ def _undecided(results: SiteResults, label: str) -> str:
             f"At {len(tested)} sites without a significant result, the smallest detectable gain is {least} to {most}"
         )
     elif tested:
-        sizes = _joined([f"{results.text(size)} at {_name(site.name)}" for site, size in tested])
+        sizes = joined([f"{results.text(size)} at {named(site.name)}" for site, size in tested])
         parts.append(f"Where the result is not significant, the smallest detectable gain is {sizes}")
     if others and len(others) < len(gains):
         parts.append(f"{'t' if parts else 'T'}he data of {_sites(others)} are too few to detect any gain")
@@ -143,8 +145,8 @@ def _worst(results: SiteResults, label: str, with_clients: bool) -> str:
         if known := [site for site in sites if label in site.scores]:
             worst = min(known, key=lambda site: results.sign * site.value(label))
             which = f"worst {kind}" if len(known) > 1 else kind
-            parts.append(f"the {which} is {_name(worst.name)} ({results.metric} {results.text(worst.value(label))})")
-    return f"By site, {_name(label)}: {'; '.join(parts)}" if parts else ""
+            parts.append(f"the {which} is {named(worst.name)} ({results.metric} {results.text(worst.value(label))})")
+    return f"By site, {named(label)}: {'; '.join(parts)}" if parts else ""
 
 
 def _like_a_constant(results: SiteResults, labels: Sequence[str]) -> Iterator[str]:
@@ -155,11 +157,11 @@ def _like_a_constant(results: SiteResults, labels: Sequence[str]) -> Iterator[st
         if mean.value <= 0 or (mean.low <= 0 and label not in results.deployed):
             everywhere.append(label)
         if sites and mean.value > 0:
-            places.append(f"{_name(label)} at {_sites(sites)}")
+            places.append(f"{named(label)} at {_sites(sites)}")
     constant = "a constant prediction" + (", such as the majority class" if results.metric.endswith("accuracy") else "")
     if everywhere:
         verb = "are" if everywhere[1:] else "is"
-        yield f"On average, {_names(everywhere)} {verb} not significantly better than {constant}"
+        yield f"On average, {named_few(everywhere)} {verb} not significantly better than {constant}"
     if places:
         yield f"No better than {constant}: {'; '.join(places)}"
 
@@ -174,9 +176,9 @@ def _unequal_seeds(results: SiteResults) -> Iterator[str]:
             if min(seeds) < max(seeds):
                 count = f"{min(seeds)} to {count}"
             where = "by site" if len(short) == len(tested) else f"at {_sites(short)}"
-            yield f"The results of {_name(label)} {where} are from only {count}"
+            yield f"The results of {named(label)} {where} are from only {count}"
     if len(set(totals.values())) > 1:
-        counts = ", ".join(f"{_name(label)} {total}" for label, total in totals.items())
+        counts = ", ".join(f"{named(label)} {total}" for label, total in totals.items())
         line = f"The numbers of seeds are unequal ({counts})"
         if results.has_gains:
             line += "; a gain is paired by seed"
@@ -186,4 +188,4 @@ def _unequal_seeds(results: SiteResults) -> Iterator[str]:
 def _sites(sites: Sequence[Site]) -> str:
     """Return the names of sites. A site looks for its own name, so only a very long list is shortened."""
     names = [site.name for site in sites]
-    return _names(names) if len(names) > MOST_ROWS else _joined(list(map(_name, names)))
+    return named_few(names, MOST_NAMES if len(names) > MOST_ROWS else None)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from fedsim.core.name_lists import joined
 from fedsim.core.warning_kinds import AT_EDGE, by_kind
+from fedsim.data.summary import counted
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, OWN, WORDS, can_decide
 from fedsim.report.computed.rounding import rounded
@@ -21,7 +23,7 @@ from fedsim.report.wording.gaps import (
 )
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
 from fedsim.report.wording.overview import LAST_FIFTH, estimate_text, goal_text, metric_name, metric_words, p_text
-from fedsim.report.wording.sentences import _QUALIFIERS, _count, _joined, _name, _opening, named_or_counted
+from fedsim.report.wording.sentences import QUALIFIERS, as_subject, named, named_or_counted
 from fedsim.runs.grouping.groups import prefer_finished, without_references
 from fedsim.runs.grouping.paired import FEWEST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
@@ -61,7 +63,7 @@ def verdict(
         lead += f"; {'the initial model already' if ranked['time'].first else 'no method'} reaches {sentences.goal}"
     metric = comparison.target.metric.removeprefix("val_")
     if (within := within_sites(comparison.groups[sentences.best], metric)) is not None:
-        lead += f"; within sites, the final {metric} of {_name(sentences.best)} is only {within:.3g}"
+        lead += f"; within sites, the final {metric} of {named(sentences.best)} is only {within:.3g}"
     if not sentences.others:
         return [f"{lead}."]
     on_metric = sentences.on_metric(ranked["late"]) if has_late_metric(ranked, measure) else ""
@@ -84,7 +86,7 @@ def reservations(
         at_edges = "One tuned value is at the edge of its grid, so the gaps may change."
     elif edges:
         at_edges = f"{edges} tuned values are at the edge of their grids, so the gaps may change."
-    doubts = [f"However, {_joined(list(by_kind(caveats)))}."] if caveats else []
+    doubts = [f"However, {joined(list(by_kind(caveats)))}."] if caveats else []
     return [at_edges, " ".join(filter(None, [mishaps(comparisons, failed), *doubts]))]
 
 
@@ -100,14 +102,15 @@ def mishaps(comparisons: Sequence[Comparison], failed: Sequence[str]) -> str:
     kinds = {"diverged": list(diverged), "failed": failed}
     clauses = [f"{_have(labels)} {verb}" for verb, labels in kinds.items() if labels]
     if unfinished:
-        clauses.append(f"{_count(unfinished, 'unfinished run')} left out")
+        clauses.append(f"{counted(unfinished, 'unfinished run')} left out")
     return "; ".join(clauses) + "." if clauses else ""
 
 
 def seeds_text(rankings: Iterable[Ranking]) -> str:
     """Return the number of seeds of the ranked methods, such as ``3 seeds`` or ``2 to 3 seeds``."""
     counts = [len(each.samples[label]) for each in rankings for label in each.order]
-    return _count(max(counts)) if min(counts) == max(counts) else f"{min(counts)} to {_count(max(counts))}"
+    most = counted(max(counts), "seed")
+    return most if min(counts) == max(counts) else f"{min(counts)} to {most}"
 
 
 class _Sentences:
@@ -119,7 +122,7 @@ class _Sentences:
 
     def lead(self) -> str:
         """Return whether a winner is established, which method is ahead, and its close rivals; without a full stop."""
-        ranking, best = self.ranking, _name(self.best)
+        ranking, best = self.ranking, named(self.best)
         if self.best in self.comparison.diverged:
             best += ", which has diverged,"
         criterion = f"mean {metric_words(self.comparison)} {LAST_FIFTH}"
@@ -150,7 +153,7 @@ class _Sentences:
         p = p_text(max(self.ranking.pair(self.best, other).p for other in self.others))
         p = f"p {p}" if p.startswith("<") else f"p = {p}"
         if len(self.others) == 1:
-            return f"It beats {_name(self.others[0])} with {p}."
+            return f"It beats {named(self.others[0])} with {p}."
         return f"It beats each of the others ({p}, allowing for the choice of the winner)."
 
     def gaps(self) -> list[Aside]:
@@ -160,13 +163,13 @@ class _Sentences:
             is_close = second in ranking.tied and not ranking.beats_uncorrected(self.best, second)
             is_told = is_close or len(ranking.first) == 1  # the first sentence has the result of the test
             subject = "The next method" if ranking.best[1:] else "The runner-up"
-            sentences.append(Aside(f"{subject}, {_name(second)}, {self._gap(second, not is_told)}.", RIVALS))
+            sentences.append(Aside(f"{subject}, {named(second)}, {self._gap(second, not is_told)}.", RIVALS))
         if baseline:
-            subject = baseline_text(_name(baseline))
+            subject = baseline_text(named(baseline))
             if baseline == second and not ranking.best[1:]:
                 subject = f"the runner-up, {subject},"
             is_told = len(ranking.first) == len(self.others) == 1
-            sentences.append(Aside(f"{_opening(subject)} {self._gap(baseline, not is_told)}.", ANSWER))
+            sentences.append(Aside(f"{as_subject(subject)} {self._gap(baseline, not is_told)}.", ANSWER))
         return sentences
 
     def doubts(self) -> str:
@@ -195,15 +198,15 @@ class _Sentences:
         metric = metric_name(self.comparison.target)
         if len(late.first) == 1 and (gap := gap_of(late, second, "late", self.percent)):
             is_winner = self.ranking.first == [top]
-            start = f"{_name(top)} {'also has' if is_winner else 'has'} significantly the best {metric}"
-            lead = f"{_name(second)} {gap.form.format(gap.number)}"
+            start = f"{named(top)} {'also has' if is_winner else 'has'} significantly the best {metric}"
+            lead = f"{named(second)} {gap.form.format(gap.number)}"
             text = f"{start} {LAST_FIFTH} ({self._mean(late, top)}); {lead}."
             return Aside(text) if is_winner else Aside(text, ANSWER, brief=f"{start}; {lead}.")
         if self.best not in late.order:
             return ""
-        text = f"{_name(self.best)} has a mean {metric} of {self._mean(late, self.best)} {LAST_FIFTH}"
+        text = f"{named(self.best)} has a mean {metric} of {self._mean(late, self.best)} {LAST_FIFTH}"
         if late.beats(top, self.best):
-            return Aside(f"{text}; that of {_name(top)} is significantly better ({self._mean(late, top)}).", ANSWER)
+            return Aside(f"{text}; that of {named(top)} is significantly better ({self._mean(late, top)}).", ANSWER)
         return Aside(f"{text}.")
 
     def outlook(self) -> str:
@@ -221,7 +224,7 @@ class _Sentences:
     def _advice_on_seeds(self, rival: str, others: Sequence[str]) -> str:
         """Return how many seeds would separate the leader from its closest rival, or why more would not help."""
         ranking, best = self.ranking, self.best
-        pair, names = ranking.pair(best, rival), f"{_name(best)} and {_name(rival)}"
+        pair, names = ranking.pair(best, rival), f"{named(best)} and {named(rival)}"
         measure = f"mean {metric_name(self.comparison.target)}"
         if self.measure in COSTS:
             measure = f"{WORDS[self.measure].word} to the target"
@@ -251,7 +254,7 @@ def mean_text(ranking: Ranking, label: str, percent: bool) -> str:
     """Return the mean of a method with its unit, for a sentence."""
     if percent and ranking.metric:
         return f"{rounded(100 * ranking.estimates[label].value, '.1f')} %"
-    return estimate_text(ranking, label).replace("> ", _QUALIFIERS[">"]) + unit_text(ranking)
+    return estimate_text(ranking, label).replace("> ", QUALIFIERS[">"]) + unit_text(ranking)
 
 
 def _have(labels: Sequence[str]) -> str:

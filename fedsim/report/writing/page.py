@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 from fedsim import plots
 from fedsim.core import __version__
 from fedsim.core.errors import FedsimError
+from fedsim.data.summary import counted
 from fedsim.plots.curves import MAXIMUM_LEGEND
 from fedsim.plots.lines import Looks
 from fedsim.plots.style import as_png
@@ -94,7 +95,7 @@ def as_page(
     """
     groups = comparison.groups
     runs = sum(map(len, groups.values()))
-    count = f"{runs} run{'s' if runs > 1 else ''} in {len(groups)} group{'s' if len(groups) > 1 else ''}"
+    count = f"{counted(runs, 'run')} in {counted(len(groups), 'group')}"
     title, claims = head or Head(study_name([groups]))
     if not title:
         title = " · ".join(islice(groups, 4))

@@ -25,6 +25,7 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
+from fedsim.core.name_lists import shortened
 from fedsim.core.warning_kinds import about, with_plain_texts
 from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
 from fedsim.runs.grouping.evidence import Evidence, differing, without_copies, without_outputs
@@ -58,9 +59,6 @@ Labels = Mapping[str, str] | Sequence[str]
 """New labels by the label of a group or the name of its strategy; or words ``GROUP=TEXT``, as ``--label`` takes."""
 
 _Compared = Mapping[Run, tuple[ComparedSettings, Evidence]]
-
-MOST_KEYS = 8
-"""The number of keys that a warning names."""
 
 
 class Interval(NamedTuple):
@@ -232,8 +230,7 @@ def _averaged_differences(groups: Groups, compared: _Compared) -> list[str]:
         is_named = bool(group_name(runs[0]))
         columns = differing([Evidence(run, compared[run][not is_named].values) for run in runs])
         if keys := without_copies(without_outputs(columns, runs)):
-            more = f" and {len(keys) - MOST_KEYS} more" if len(keys) > MOST_KEYS else ""
-            labels[", ".join(keys[:MOST_KEYS]) + more, is_named].append(label)
+            labels[shortened(keys), is_named].append(label)
     return [
         f"{named_groups(each)}: runs are averaged as seeds, though they differ in {keys}"
         + ("" if is_named else "; if they are different methods, give each its own group=NAME")

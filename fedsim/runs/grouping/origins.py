@@ -7,6 +7,7 @@ from itertools import combinations, product, starmap
 from typing import Any
 
 from fedsim.core.gpu_keys import GPU_KEYS
+from fedsim.core.name_lists import shortened
 from fedsim.core.warning_kinds import Warned
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
@@ -30,8 +31,7 @@ _EVEN_IF_MISSING = ("fedsim", "python", "machine", "code", *GPU_KEYS, "fused_att
 
 def named_groups(labels: Sequence[str]) -> str:
     """Return the beginning of a warning about some groups, such as ``groups fedavg; fedbuff``."""
-    more = f" and {len(labels) - MAXIMUM_NAMED} more" if len(labels) > MAXIMUM_NAMED else ""
-    return f"group{'s' if len(labels) > 1 else ''} {'; '.join(labels[:MAXIMUM_NAMED])}{more}"
+    return f"group{'s' if len(labels) > 1 else ''} {shortened(labels, MAXIMUM_NAMED, '; ')}"
 
 
 def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:

@@ -13,6 +13,7 @@ from rich.cells import cell_len
 
 from fedsim.core.errors import one_line
 from fedsim.core.terminal import print_wrapped
+from fedsim.data.summary import counted
 from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
 from fedsim.runs.pause_marks import PAUSED
 from fedsim.runs.status import STATUSES, WAITING
@@ -102,7 +103,7 @@ def totals_text(statuses: Iterable[str]) -> str:
     """Return a text such as ``3 runs: 2 done, 1 running``."""
     found = Counter(statuses)
     parts = [f"{found[each]} {each}" for each in dict.fromkeys([*STATUSES, *found]) if found[each]]
-    return f"{found.total()} run{'' if found.total() == 1 else 's'}: {', '.join(parts)}"
+    return f"{counted(found.total(), 'run')}: {', '.join(parts)}"
 
 
 def _lines(rows: Sequence[Sequence[str]]) -> list[str]:

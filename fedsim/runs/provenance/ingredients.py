@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from fedsim.core import __version__
 from fedsim.core.gpu_keys import GPU_KEYS
+from fedsim.core.name_lists import shortened
 from fedsim.core.repeats import shown_texts
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.loading import Warn, print_warning
@@ -235,8 +236,7 @@ class Difference:
             names += self._other_strategies("imported") + self._files_of_fedsim()
             names = names or ["fedsim or of the user's classes"]
         if names:
-            more = f" and {len(names) - MAXIMUM_FILES} other files" if len(names) > MAXIMUM_FILES else ""
-            texts.append(f"the code of {', '.join(names[:MAXIMUM_FILES])}{more}")
+            texts.append(f"the code of {shortened(names, MAXIMUM_FILES)}")
         return texts + [f"the content of {path}" for path in _changed(self.files)]
 
     def _state_of_code(self, name: str) -> State:

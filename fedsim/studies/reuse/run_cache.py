@@ -16,6 +16,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from fedsim.data.summary import counted
 from fedsim.runs import Run, load
 from fedsim.runs.limits import awaits_budget
 from fedsim.runs.loading import Warn, print_warning
@@ -42,7 +43,6 @@ from fedsim.sweeps.one_run.outdated import (
     earlier_runs,
     is_written,
     readable_runs,
-    runs_text,
     set_aside,
 )
 
@@ -326,11 +326,11 @@ class RunCache:
     def _announce_copies(self, obstacles: Mapping[Path, str], stage: Path) -> None:
         for obstacle, number in Counter(obstacles.values()).items():
             if obstacle:
-                print_warning(f"{stage.name}: training {runs_text(number)} again: {not_copied(obstacle)}")
+                print_warning(f"{stage.name}: training {counted(number, 'run')} again: {not_copied(obstacle)}")
             else:
                 self.has_returned = True
                 Index(stage, []).write()
-                print_warning(f"{stage.name}: {runs_text(number)} copied from the base")
+                print_warning(f"{stage.name}: {counted(number, 'run')} copied from the base")
 
     def _by_settings(self, stage: Path) -> dict[tuple[Path, str], list[Path]]:
         """Return the stored runs of a stage, by :meth:`_settings_in`."""

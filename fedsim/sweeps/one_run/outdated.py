@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from fedsim.core.errors import FedsimError
+from fedsim.data.summary import counted
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.runs.loading import MARKER
 from fedsim.runs.storage.directory import in_use
@@ -77,7 +78,7 @@ def _move(source: Path, target: Path) -> None:
 def describe(outdated: Mapping[Path, Sequence[str]]) -> str:
     """Return a text about some runs, given the changed files of each."""
     files = sorted({name for names in outdated.values() for name in names})
-    return f"{runs_text(len(outdated))} used another version of {', '.join(files)}"
+    return f"{counted(len(outdated), 'run')} used another version of {', '.join(files)}"
 
 
 def announce(home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, repeated: int) -> None:
@@ -86,16 +87,11 @@ def announce(home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, 
     if outdated:
         clauses.append(f"{describe(outdated)}; moved to {home / OUTDATED}")
     if returned:
-        clauses.append(f"{runs_text(returned)} of the present files came back from {OUTDATED}")
+        clauses.append(f"{counted(returned, 'run')} of the present files came back from {OUTDATED}")
     if repeated:
-        clauses.append(f"up to {runs_text(repeated)} will be repeated with the present files")
+        clauses.append(f"up to {counted(repeated, 'run')} will be repeated with the present files")
     if clauses:
         print_warning("; ".join(clauses))
-
-
-def runs_text(number: int) -> str:
-    """Return ``1 run`` or ``2 runs``."""
-    return f"{number} run{'s' if number > 1 else ''}"
 
 
 class Redo:
