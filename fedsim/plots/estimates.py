@@ -17,6 +17,7 @@ from fedsim.plots.text import literal, wrapped
 from fedsim.plots.theme import setting
 from fedsim.runs.grouping.paired import Estimate, neutral_value
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import decimals_for, interval_decimals
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []
@@ -55,7 +56,9 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, looks: Looks, scale: 
         scale: factor for differences, such as 100 for points of accuracy.
     """
     order, neutral, ends = ratio_rows(ranking, looks), neutral_value(ranking.relative), []
-    decimals = _decimals([ranking.pair(label, baseline).estimate for label in order if label != baseline], scale)
+    gaps = [ranking.pair(label, baseline).estimate for label in order if label != baseline]
+    largest = max((scale * abs(each.value) for each in gaps if math.isfinite(each.value)), default=0.0)
+    decimals = interval_decimals(gaps, decimals_for(largest, 2), scale)
     if ranking.relative:
         ax.set_xscale("log")
     for row, label in enumerate(order):
@@ -122,23 +125,13 @@ def _digits(value: float) -> str:
     """Return a number with two significant digits, or as a whole number if it has more."""
     if not 1e-3 <= abs(value) < 1e5:
         return f"{value:.1e}" if value else "0"
-    return f"{value:.{max(0, 1 - math.floor(math.log10(abs(value))))}f}"
-
-
-def _decimals(differences: Sequence[Estimate], scale: float) -> int:
-    """Return the decimals that show two digits of the typical interval, or without intervals of the largest value."""
-    halves = [
-        scale * (each.high - each.low) / 2 for each in differences if 1e-9 * abs(each.value) < each.high - each.low
-    ]
-    largest = max((scale * abs(each.value) for each in differences if math.isfinite(each.value)), default=0.0)
-    size = float(np.median(halves)) if halves else largest
-    return 1 - math.floor(math.log10(size)) if 0 < size < math.inf else 0
+    return f"{value:.{decimals_for(value, 2)}f}"
 
 
 def _difference(value: float, decimals: int) -> str:
     if not value:
         return "0"
-    text = f"{value:+.{max(0, decimals)}f}" if decimals <= 5 and abs(value) < 1e5 else f"{value:+.1e}"
+    text = f"{value:+.{decimals}f}" if decimals <= 5 and abs(value) < 1e5 else f"{value:+.1e}"
     return text.replace("-", "\N{MINUS SIGN}", int(value < 0))
 
 

@@ -22,7 +22,6 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.measures import COSTS, OWN, WORDS, _samples, run_values
 from fedsim.report.computed.outcome import Outcome, _capital
 from fedsim.report.computed.pivot import Heading, pivot
-from fedsim.report.computed.rounding import NONE, _decimals, rounded
 from fedsim.report.wording.opening import counted_warnings, warning_notes
 from fedsim.report.wording.overview import MISSES, last_fifth
 from fedsim.report.wording.paper import _BOLD, _cost_name, _cost_title, as_text_table
@@ -44,6 +43,7 @@ from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.paired import Sample
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import NONE, decimals_for, rounded
 from fedsim.runs.meanings import readable_name
 
 if TYPE_CHECKING:
@@ -300,7 +300,7 @@ def _cost_entries(column: _Column, cost: str) -> Iterator[_Entry]:
     unit = MEGABYTE if ranking.unit == "bytes" else 1
     samples = {label: ranking.samples.get(label, {}).values() for label in column.rows.values()}
     means = {label: float(np.mean([each.value for each in own])) / unit for label, own in samples.items() if own}
-    best, form = _best_labels(means, ranking, False), f".{max(1, _decimals(min(means.values(), default=0), 2))}f"
+    best, form = _best_labels(means, ranking, False), f".{max(1, decimals_for(min(means.values(), default=0), 2))}f"
     for row, label in column.rows.items():
         mean, std, seeds = means.get(label, math.nan), math.nan, len(samples[label])
         reached = sum(not each.missed for each in samples[label])

@@ -24,7 +24,6 @@ from fedsim.plots.options import StyleOptions, check_style
 from fedsim.plots.sites import SitePanel, site_figure
 from fedsim.plots.style import OwnAxes, first_panel, titled
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.rounding import NONE
 from fedsim.report.computed.site_results import CHANCE, MOST_ROWS, Site, SiteResults, class_shares, site_rows
 from fedsim.report.computed.site_statistics import FEWEST_UNITS, Gain
 from fedsim.report.wording.opening import warning_notes
@@ -40,6 +39,7 @@ from fedsim.runs.grouping.cases import study_name
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.paired import Estimate
+from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.own_rows import is_judged_on_other_sites
 
 if TYPE_CHECKING:

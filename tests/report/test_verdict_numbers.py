@@ -16,7 +16,6 @@ from support.written_runs import made_up_run
 
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.outcome import Outcome
-from fedsim.report.computed.rounding import difference_texts
 from fedsim.report.computed.targets import Target
 from fedsim.report.computed.varied import ablations
 from fedsim.report.wording.ablation import ablation_tables, ablation_verdict
@@ -24,8 +23,9 @@ from fedsim.report.wording.paper import as_text_table
 from fedsim.report.wording.verdict import mishaps, reservations, verdict
 from fedsim.report.writing.pair_files import ablation_csv
 from fedsim.runs.grouping.cases import Case
-from fedsim.runs.grouping.paired import Value
+from fedsim.runs.grouping.paired import Estimate, Value
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import difference_texts, interval_decimals
 
 HALF = Target("accuracy", "accuracy", 0.5, False, "larger")
 MISS = math.inf
@@ -113,6 +113,15 @@ def test_a_metric_has_a_difference_or_points_and_a_distance_a_factor():
 )
 def test_a_difference_has_the_precision_of_its_interval(numbers, in_points, texts):
     assert " ".join(difference_texts(*numbers, in_points)).startswith(texts)
+
+
+@pytest.mark.parametrize(
+    ("halves", "scale", "decimals"),
+    [([0.5], 1, 2), ([0.004, 30, 0.05], 1, 3), ([0.004, 30, 0.05], 100, 1), ([300], 1, 0), ([1e-7], 1, 6),
+     ([0, 1e-14, math.nan, math.inf, 2], 1, 1), ([0, math.nan], 1, 4), ([], 1, 4)],
+)  # fmt: skip
+def test_decimals_show_two_digits_of_the_median_interval(halves, scale, decimals):
+    assert interval_decimals([Estimate(1, 1 - each, 1 + each) for each in halves], 4, scale) == decimals
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,6 @@ from fedsim.core.directions import largest_difference
 from fedsim.core.errors import one_line
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
-from fedsim.report.computed.rounding import NONE, number_text, rounded
 from fedsim.report.computed.site_statistics import (
     Difference,
     Gain,
@@ -31,6 +30,7 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.group_list import labels_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
+from fedsim.runs.grouping.rounding import NONE, number_text, rounded
 from fedsim.runs.meanings import is_evaluated_at_sites, readable_name
 from fedsim.runs.own_rows import has_sites, have_client_test, only_validates, own_results
 from fedsim.runs.reference import REFERENCES, reference_of

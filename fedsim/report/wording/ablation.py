@@ -9,12 +9,12 @@ from itertools import groupby
 from fedsim.plots.names import shown_label
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import _capital
-from fedsim.report.computed.rounding import NONE
 from fedsim.report.computed.varied import Ablation
 from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_words, p_text, pair_text
 from fedsim.report.wording.paper import with_cases
 from fedsim.report.wording.sentences import named, named_few
 from fedsim.report.wording.tables import Cell, PaperTable
+from fedsim.runs.grouping.rounding import NONE
 
 __all__: list[str] = []
 

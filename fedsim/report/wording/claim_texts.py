@@ -10,13 +10,13 @@ from fedsim.data.summary import counted
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.claims import ClaimResult, PlannedComparison
 from fedsim.report.computed.measures import OWN, WORDS
-from fedsim.report.computed.rounding import NONE, difference_texts, number_text
 from fedsim.report.wording.opening import Aside
 from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_name
 from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS
 from fedsim.runs.grouping.paired import ALPHA, Estimate, neutral_value
+from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text
 from fedsim.runs.own_rows import OWN_ROWS
 
 __all__: list[str] = []

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fedsim.plots.names import shown_label
-from fedsim.report.computed.rounding import NONE
 from fedsim.report.computed.summaries import by_seed
 from fedsim.report.wording.tables import TextTable
 from fedsim.runs import Run, parts
@@ -13,6 +12,7 @@ from fedsim.runs.grouping.compared_settings import comparable_settings
 from fedsim.runs.grouping.folds import of_each_seed
 from fedsim.runs.grouping.groups import Groups, configuration_differences, distinctions, without_references
 from fedsim.runs.grouping.labels import is_within, strategy_name, unused_keys
+from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.grouping.run_values import UNSET, short_name
 from fedsim.runs.limits import LIMITS
 from fedsim.runs.settings import settings_view

@@ -10,12 +10,12 @@ from dataclasses import replace
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, cost_ranking
-from fedsim.report.computed.rounding import NONE, difference_texts, number_text, ratio_texts
 from fedsim.report.computed.targets import Target
 from fedsim.report.wording.tables import TextTable, _interval, _metric, _with_caveats
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text, ratio_texts
 from fedsim.runs.meanings import labelled_title, readable_name
 from fedsim.runs.reference import is_reference
 

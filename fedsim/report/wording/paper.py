@@ -9,7 +9,6 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.panels import all_methods
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import Outcome, _capital
-from fedsim.report.computed.rounding import NONE, _decimals, number_text, rounded
 from fedsim.report.wording.overview import MISSES, cost_text, last_fifth, pair_text
 from fedsim.report.wording.sentences import named_or_counted
 from fedsim.report.wording.tables import Cell, PaperTable, TextTable
@@ -17,6 +16,7 @@ from fedsim.runs.grouping.cases import label_in
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import without_references
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import NONE, decimals_for, interval_decimals, number_text, rounded
 from fedsim.runs.guarantee import Guarantee
 
 __all__: list[str] = []
@@ -187,13 +187,13 @@ def _metric_cell(outcome: Outcome, _measure: str, label: str) -> Cell:
     if label not in ranking.samples:
         return Cell(NONE)
     mean, _, high, _ = ranking.estimates[label]
-    halves = sorted(each.high - each.value for each in ranking.estimates.values() if each.high > each.value)
-    typical = scale * halves[len(halves) // 2] if halves else math.nan
     if ranking.relative:
         text = cost_text(ranking, label)
     elif outcome.in_per_cent or 1e-3 <= abs(mean) < 1e6:
-        decimals = 1 + (typical < 0.1) if outcome.in_per_cent else min(_decimals(mean, 4), 6)
-        decimals = min(decimals, _decimals(typical, 2)) if halves and not outcome.in_per_cent else decimals
+        if outcome.in_per_cent:  # one decimal is usual in papers, but an interval below 0.1 needs two
+            decimals = 2 if interval_decimals(ranking.estimates.values(), 1, scale) > 2 else 1
+        else:
+            decimals = min(decimals_for(mean, 4), interval_decimals(ranking.estimates.values(), default=6))
         text = rounded(scale * mean, f".{decimals}f")
         if not math.isnan(high):
             text += f" ± {scale * (high - mean):.{decimals}f}"

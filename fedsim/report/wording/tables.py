@@ -12,7 +12,6 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison, backhaul_of
 from fedsim.report.computed.concurrency import work_of
 from fedsim.report.computed.energy import energy_of, has_energy
-from fedsim.report.computed.rounding import NONE, _decimals, rounded
 from fedsim.report.computed.summaries import Summary, cost_difference
 from fedsim.report.computed.targets import Target
 from fedsim.runs import Run
@@ -20,6 +19,7 @@ from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import Interval, distinctions
 from fedsim.runs.grouping.labels import strategy_name
 from fedsim.runs.grouping.ranking import Mark
+from fedsim.runs.grouping.rounding import NONE, decimals_for, rounded
 from fedsim.runs.reference import is_reference
 
 _MEAN = "mean ± half-width of the 95 % confidence interval"
@@ -275,7 +275,7 @@ def _metric(value: Interval, target: Target) -> str:
 
 
 def _seconds(value: Interval) -> str:
-    return _interval(value, _decimals(value.mean, 3))
+    return _interval(value, decimals_for(value.mean, 3))
 
 
 def _count(value: Interval) -> str:
@@ -285,7 +285,7 @@ def _count(value: Interval) -> str:
 def _megabytes(value: Interval) -> str:
     """Return a number of bytes as text in MB, with one decimal, or two digits if it is less than 0.1 MB."""
     mean = value.mean / MEGABYTE
-    decimals = max(1, _decimals(mean, 2)) if abs(mean) < 0.1 else 1
+    decimals = max(1, decimals_for(mean, 2)) if abs(mean) < 0.1 else 1
     return _interval(value, decimals, MEGABYTE)
 
 
@@ -302,7 +302,7 @@ def _difference(value: Interval, unit: float = 1.0, decimals: int | None = None)
         return NONE
     if decimals is None:
         half = 0.0 if math.isnan(value.half) else value.half
-        decimals = _decimals(max(abs(value.mean), half) / unit, 3)
+        decimals = decimals_for(max(abs(value.mean), half) / unit, 3)
     return f"{_interval(value, decimals, unit, '+')} ({value.n})"
 
 

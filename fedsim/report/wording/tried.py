@@ -7,8 +7,8 @@ import re
 from collections.abc import Mapping
 
 from fedsim.report.computed.choice import NO_VALUES, Choice, _mean
-from fedsim.report.computed.rounding import NONE
 from fedsim.report.wording.tables import TextTable
+from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.meanings import label_or_key
 
 __all__: list[str] = []

@@ -10,7 +10,6 @@ from fedsim.core.warning_kinds import AT_EDGE, by_kind
 from fedsim.data.summary import counted
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, OWN, WORDS, can_decide
-from fedsim.report.computed.rounding import rounded
 from fedsim.report.wording.caveats import within_sites
 from fedsim.report.wording.gaps import (
     CORRECTED,
@@ -27,6 +26,7 @@ from fedsim.report.wording.sentences import QUALIFIERS, as_subject, named, named
 from fedsim.runs.grouping.groups import prefer_finished, without_references
 from fedsim.runs.grouping.paired import FEWEST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import rounded
 from fedsim.runs.reference import is_reference
 
 __all__: list[str] = []

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, groupby, takewhile
 
 from fedsim.core.errors import one_line
-from fedsim.report.computed.rounding import NONE
 from fedsim.report.wording.tables import Cell, PaperTable, TextTable
+from fedsim.runs.grouping.rounding import NONE
 
 _TOGETHER = 6
 """So many columns of results are never split."""

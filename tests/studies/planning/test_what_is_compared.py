@@ -9,7 +9,7 @@ import yaml
 
 import fedsim
 from fedsim.report import make_report
-from fedsim.report.computed.rounding import rounded
+from fedsim.runs.grouping.rounding import rounded
 from fedsim.strategies import fedavg
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan
