@@ -10,7 +10,8 @@ AREAS = {
         "fedsim/studies/reuse": "longer",
         "fedsim/studies/running": "search stages tuning",
         "fedsim/studies/folder": "tuning_seeds",
-        "fedsim/report/computed": "best choice",
+        "fedsim/report": "choosing",
+        "fedsim/report/computed": "choice",
     },
     "statistics": {
         "fedsim/runs/grouping": "folds paired planned ranking",

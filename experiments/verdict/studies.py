@@ -14,7 +14,8 @@ from statistics import geometric_mean
 import numpy as np
 
 from experiments.verdict.tables import Table
-from fedsim.report.computed.choice import Candidate, choose, criterion_for
+from fedsim.report.choosing import choose
+from fedsim.report.computed.choice import Candidate, criterion_for
 from fedsim.report.computed.targets import Target, choose_target, cost_to_target
 from fedsim.runs import Run
 from fedsim.runs.grouping.paired import Sample, Value

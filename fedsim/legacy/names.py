@@ -591,10 +591,15 @@ _INTO_FOLDERS = {
     ("sweeps", "on_ray"): "cluster cluster_run node_run shared_folder",
 }
 
-_THIRTEENTH = tuple(
-    (f"{package}.{name}", f"{package}.{folder}.{name}")
-    for (package, folder), names in _INTO_FOLDERS.items()
-    for name in names.split()
+_THIRTEENTH = (
+    *(
+        (f"{package}.{name}", f"{package}.{folder}.{name}")
+        for (package, folder), names in _INTO_FOLDERS.items()
+        for name in names.split()
+    ),
+    ("report.computed.best", "report.choosing"),
+    ("report.computed.choice", "report.choosing", "choose"),
+    ("report.computed.unpriced", "report.wording.unpriced"),
 )
 
 

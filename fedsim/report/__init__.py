@@ -6,7 +6,7 @@ group needs to reach a *target*, such as an accuracy of 0.8.
 Imports go in one direction: ``computed`` has the numbers, ``wording`` turns them into sentences and tables of texts,
 and ``writing`` lays these out in each format. The modules beside these folders join them: ``making`` makes a report,
 which is a ``result``, or ``scenarios`` for a study with several cases. ``base`` prints and writes both. ``sites`` is
-the report by site, and ``results_table`` the table with standard deviations.
+the report by site, and ``results_table`` the table with standard deviations. ``choosing`` picks tuned settings.
 """
 
 from fedsim.report.command import main, parse_levels

@@ -151,7 +151,7 @@ def _best(
             warn(line)
     groups = as_groups(directories, warn)
 
-    from fedsim.report.computed.best import keep_best  # imports torch, which takes seconds
+    from fedsim.report.choosing import keep_best  # imports torch, which takes seconds
     from fedsim.report.computed.choice import criterion_for
     from fedsim.report.wording.tried import choice_table
 

@@ -11,15 +11,15 @@ from typing import Any, cast
 from fedsim.core.checks import check_int
 from fedsim.core.warning_kinds import WithTopics, with_case_names, with_plain_texts
 from fedsim.report.computed.baselines import find_baselines
-from fedsim.report.computed.claims import ClaimResult, claim_results, with_disagreements
+from fedsim.report.computed.claims import ClaimResult, claim_results
 from fedsim.report.computed.comparison import compare
-from fedsim.report.computed.concurrency import concurrency_warnings
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.computed.targets import Target, check_level, choose_target
 from fedsim.report.result import Report
 from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.wording.caveats import divergence_warnings, late_round_notes, run_warnings, spacing_warnings
-from fedsim.report.wording.conditions import unequal_conditions
+from fedsim.report.wording.claim_texts import with_concurrency, with_disagreements
+from fedsim.report.wording.conditions import concurrency_warnings, unequal_conditions
 from fedsim.report.wording.overview import LAST_FIFTH
 from fedsim.report.wording.tables import TextTable
 from fedsim.report.writing.warning_lines import printed_at_the_end
@@ -264,7 +264,8 @@ def _claims(cases: Sequence[Case], reports: Mapping[str, Report], given: Mapping
         for label, each in reports.items()
         if cases[0].claims and each.measure
     }
-    return [with_disagreements(each, deciding) for each in claim_results(cases)]
+    by_label = {each.label: each for each in cases}
+    return [with_disagreements(with_concurrency(each, by_label), deciding) for each in claim_results(cases)]
 
 
 def _with_streak_warnings(reports: dict[str, Report]) -> dict[str, Report]:

@@ -13,8 +13,8 @@ from support.written_runs import FEDAVG, FEDBUFF, groups_of, made_up_run, write_
 
 from fedsim import ConfigError, load
 from fedsim.cli.main import main
-from fedsim.report.computed.best import keep_best
-from fedsim.report.computed.choice import Candidate, Criterion, choose, criterion_for, validation_column, values_text
+from fedsim.report.choosing import choose, keep_best
+from fedsim.report.computed.choice import Candidate, Criterion, criterion_for, validation_column, values_text
 
 FINAL = Criterion("val_accuracy", larger_is_better=True)
 

@@ -12,10 +12,11 @@ from scipy import stats
 from support.written_runs import made_up_run, write_run
 
 from fedsim.core.errors import ConfigError
-from fedsim.report.computed.claims import ClaimResult, claim_results, with_disagreements
+from fedsim.report.computed.claims import ClaimResult, claim_results
 from fedsim.report.computed.comparison import compare
 from fedsim.report.computed.measures import rankings
 from fedsim.report.making import report_of_cases
+from fedsim.report.wording.claim_texts import with_disagreements
 from fedsim.runs import load
 from fedsim.runs.grouping.cases import Case, Claim
 from fedsim.runs.grouping.paired import Value

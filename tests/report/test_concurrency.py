@@ -13,6 +13,8 @@ import fedsim
 from fedsim.core.concurrency import Allowance
 from fedsim.devices.network import NoNetwork
 from fedsim.report import make_report
+from fedsim.report.making import report_of_cases
+from fedsim.runs.grouping.cases import Case, Claim
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan
@@ -53,6 +55,15 @@ def test_clients_that_never_rest_train_for_the_whole_run() -> None:
     assert report.tables[1].rows[1][-2:] == ["5.00", "15.0"]
     assert report.verdict[-1] == "However, methods are allowed to train different numbers of clients at once."
     assert report.warnings[0].endswith("(Five: 5; Two: 2); for equal concurrency, set strategy.concurrency=5 for Two")
+
+
+def test_a_claim_has_the_warning_only_beside_a_rival_with_a_different_allowance() -> None:
+    groups = {"Five": [run(FedBuff(concurrency=5))], "Two": [run(FedBuff())], "Same": [run(FedBuff(concurrency=5))]}
+    claim = Claim("Better", "Five", ["Two", "Same", "Failed"], "final")
+    (result,) = report_of_cases([Case(groups=groups, claims=[claim])], lambda _: None).claims
+    (remark,), *others = (each.remarks for each in result.comparisons)
+    assert remark.startswith("The methods are allowed to train different numbers of clients at once (Five: 5; Two: 2)")
+    assert others == [[], []]
 
 
 def test_an_own_schedule_is_measured() -> None:

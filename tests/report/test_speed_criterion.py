@@ -10,7 +10,8 @@ from support.written_runs import made_up_run, write_run
 import fedsim.report
 from fedsim import ConfigError
 from fedsim.cli.main import main
-from fedsim.report.computed.choice import Candidate, choose, criterion_for
+from fedsim.report.choosing import choose
+from fedsim.report.computed.choice import Candidate, criterion_for
 from fedsim.report.wording.tried import choice_table
 
 

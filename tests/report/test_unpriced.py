@@ -11,7 +11,8 @@ from fedsim.devices import Energy
 from fedsim.devices.compute import ConstantCompute
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.problems.models import Logistic, Mlp
-from fedsim.report.computed.choice import Candidate, Criterion, choose
+from fedsim.report.choosing import choose
+from fedsim.report.computed.choice import Candidate, Criterion
 from fedsim.report.wording.caveats import run_warnings
 from fedsim.strategies.fedavg import FedAvg
 

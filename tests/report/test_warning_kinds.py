@@ -12,8 +12,9 @@ from support.written_runs import made_up_run, write_run
 from fedsim.core.errors import ConfigError
 from fedsim.core.warning_kinds import AT_EDGE, Warned, about, by_kind, with_case_names
 from fedsim.report import make_report
+from fedsim.report.choosing import choose
 from fedsim.report.computed.baselines import find_baselines
-from fedsim.report.computed.choice import Candidate, Criterion, choose
+from fedsim.report.computed.choice import Candidate, Criterion
 from fedsim.report.making import report_of_cases
 from fedsim.report.wording.opening import counted_warnings
 from fedsim.runs import load_all

@@ -1,4 +1,4 @@
-"""Chooses the best of several tried settings on validation data, for studies and for ``fedsim report --best``.
+"""Scores and ranks several tried settings on validation data, for studies and for ``fedsim report --best``.
 
 A *candidate* is one combination of the tried values, with a run for each seed. Its *score* is the mean over these runs
 of a number that a :class:`Criterion` computes from one column. No column with test data is read.
@@ -7,7 +7,7 @@ of a number that a :class:`Criterion` computes from one column. No column with t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -18,11 +18,9 @@ from fedsim.core.directions import TRAIN_SET
 from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.core.warning_kinds import AT_EDGE, Warned, about, with_plain_texts
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.report.computed.targets import Target, choose_target, first_reaching
-from fedsim.report.computed.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import validation_twin
@@ -289,63 +287,7 @@ class Choice:
         return rows
 
 
-def _add_by_hand(key: str, value: float, side: str) -> str:
-    return f"add a {side} value"
-
-
-def choose(
-    label: str,
-    candidates: Sequence[Candidate],
-    criterion: Criterion,
-    warn: Warn,
-    edge_remedy: Callable[[str, float, str], str] = _add_by_hand,
-    grids: Sequence[Sequence[Mapping[str, Any]]] = (),
-) -> Choice:
-    """Return the choice among the candidates of one method.
-
-    A candidate with a failed run is never chosen, and one with a diverged run only if all have one. Of equal scores,
-    the better final value wins, and then the smaller setting, so that the order of the candidates does not matter.
-
-    Args:
-        label: name of the method, for warnings.
-        candidates: one without runs only counts for the edges of the tried values.
-        criterion: what the runs are judged by.
-        warn: receives a line if the choice is doubtful, for example at the edge of the tried values.
-        edge_remedy: returns the end of that line, given the key, its best value, and ``smaller`` or ``larger``.
-        grids: the values of the candidates of each grid, whose edges count; default: all are of one grid.
-    """
-    criterion = criterion.for_candidates(candidates)
-    warn = with_plain_texts(warn)
-    if failed := [values_text(each.values) for each in candidates if each.failed]:
-        line = f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}"
-        warn(Warned(line, "failed tuning runs", severity=len(failed) / len(candidates)))
-    if _depends_on_priced_work(candidates, criterion):
-        for line in unpriced_work([each.runs for each in candidates]):
-            warn(about(label, line))
-    best = min((each for each in candidates if each.runs and not each.failed), key=criterion.rank, default=None)
-    edge_warnings = []
-    if best is not None and criterion.rank(best).has_diverged:
-        warn(about(label, "all tried settings have diverged; try smaller learning rates"))
-    elif best is not None:
-        if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
-            warn(about(label, "no setting has reached the target with all seeds, so the final value decides"))
-        for key, side in _edges(best.values, grids or [[each.values for each in candidates]]).items():
-            value = best.values[key]
-            place = f"{label}: the best {key}={value}"
-            line = Warned(f"{place} is {AT_EDGE}; {edge_remedy(key, value, side)}", AT_EDGE, place)
-            edge_warnings.append(str(line))
-            warn(line)
-    return Choice(candidates, criterion, best, tuple(edge_warnings))
-
-
-def _depends_on_priced_work(candidates: Sequence[Candidate], criterion: Criterion) -> bool:
-    """Return whether the time or the energy of local work enters the scores, or has ended the runs."""
-    if criterion.by in ("time", "mean", "speed") and criterion.cost in ("time", "joules"):
-        return True
-    return any(run.summary.get("stopped") in ("time_limit", "joules") for each in candidates for run in each.runs)
-
-
-def _edges(best: Mapping[str, Any], grids: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, str]:
+def edges(best: Mapping[str, Any], grids: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, str]:
     """Return the side of each key in which a combination is at an edge of the grids that have it."""
     tried = [each for grid in grids if best in grid for each in grid]
     return {key: side for key, value in best.items() if (side := edge_of(value, numbers_of(key, tried)))}

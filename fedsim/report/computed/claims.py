@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from fedsim.core.directions import largest_difference
-from fedsim.report.computed.concurrency import concurrency_warnings
 from fedsim.report.computed.measures import OWN, _metric, _over_folds, spans_decades
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.report.computed.summaries import by_seed
@@ -16,9 +15,8 @@ from fedsim.report.computed.targets import Target, choose_target, cost_to_target
 from fedsim.runs.grouping.cases import CLAIM_COSTS, Case, Claim
 from fedsim.runs.grouping.folds import seed_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished
-from fedsim.runs.grouping.paired import ALPHA, Sample, Value
+from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.planned import Finding, Judgement, claim_outcome, judge
-from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.own_rows import own_means
 
 __all__: list[str] = []
@@ -85,37 +83,6 @@ def claim_results(cases: Sequence[Case]) -> list[ClaimResult]:
     return results
 
 
-def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ranking]]) -> ClaimResult:
-    """Add the reason wherever the general ranking judges a pair differently, given its measure and itself by case."""
-
-    def explained(each: PlannedComparison) -> PlannedComparison:
-        (measure, ranking), pair = deciding.get(each.case, ("", Ranking({}))), (result.claim.method, each.against)
-        ranked = "confirmed" if ranking.beats(*pair) else "contradicted" if ranking.beats(*pair[::-1]) else "undecided"
-        if ranked == each.judgement.outcome or not set(pair) <= set(ranking.order):
-            return each
-        if measure != each.by:
-            name = f"late {each.target.name}" if measure == "late" and each.target else ranking.name
-            why = f"it compares the {name}{'' if measure else ' with other options'}"
-        elif ranked == "undecided":
-            why = "it corrects for all pairs of methods"
-        elif _cannot_win(each, pair[0] if ranked == "confirmed" else pair[1]):
-            why = "it does not rule out a win after a missed target or a failed run"
-        elif ranking.p_holm(*pair) > ALPHA:
-            why = "a method that beats all others needs no correction there"
-        else:
-            why = "Holm's correction, which it uses, is less strict here than Bonferroni's"
-        found = "does not separate the two" if ranked == "undecided" else "finds a significant difference"
-        return each._replace(remarks=[*each.remarks, f"The general ranking {found}, because {why}"])
-
-    return replace(result, comparisons=list(map(explained, result.comparisons)))
-
-
-def _cannot_win(comparison: PlannedComparison, label: str) -> bool:
-    """Return whether a miss or a failed run keeps one side of a comparison from winning it."""
-    own_miss = ">" if label == comparison.against else "<"
-    return label in comparison.flaws or comparison.judgement.effect.bound in (own_miss, "~")
-
-
 def target_of(case: Case) -> Target:
     """Return the metric of a case, with the level that its study states."""
     level = case.targets[0] if case.targets else None
@@ -138,8 +105,7 @@ def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -
         flawed=(method in flaws, rival in flaws),
     )
     most = largest_difference(metric, (each.value for sample in samples for each in sample.values()))
-    remarks = [f"The {line}" for line in concurrency_warnings(groups)] if all(groups.values()) else []
-    return PlannedComparison("", rival, by, target, _clipped(judgement, most), flaws, most == 1, remarks)
+    return PlannedComparison("", rival, by, target, _clipped(judgement, most), flaws, most == 1)
 
 
 def _samples_and_flaws(

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from fedsim.data.summary import counted
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.claims import ClaimResult, PlannedComparison
 from fedsim.report.computed.measures import OWN, WORDS
+from fedsim.report.wording.conditions import concurrency_warnings
 from fedsim.report.wording.opening import Aside
 from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_name
 from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.report.wording.tables import Cell, PaperTable
-from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS
+from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS, Case
 from fedsim.runs.grouping.paired import ALPHA, Estimate, neutral_value
+from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text
 from fedsim.runs.own_rows import OWN_ROWS
 
@@ -193,3 +196,44 @@ def _numbers(each: PlannedComparison) -> tuple[str, str]:
         (False, True): f"{upper} or less",
     }
     return f"{lead} {unit}".rstrip(), ends.get((has_low, has_high), "")
+
+
+def with_concurrency(result: ClaimResult, cases: Mapping[str, Case]) -> ClaimResult:
+    """Add a remark wherever the two methods may train different numbers of clients at once. ``cases`` is by label."""
+    comparisons = []
+    for each in result.comparisons:
+        groups = cases[each.case].groups if each.case in cases else {}
+        pair = {label: groups[label] for label in (result.claim.method, each.against) if groups.get(label)}
+        comparisons.append(each._replace(remarks=[f"The {line}" for line in concurrency_warnings(pair)]))
+    return replace(result, comparisons=comparisons)
+
+
+def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ranking]]) -> ClaimResult:
+    """Add the reason wherever the general ranking judges a pair differently, given its measure and itself by case."""
+
+    def explained(each: PlannedComparison) -> PlannedComparison:
+        (measure, ranking), pair = deciding.get(each.case, ("", Ranking({}))), (result.claim.method, each.against)
+        ranked = "confirmed" if ranking.beats(*pair) else "contradicted" if ranking.beats(*pair[::-1]) else "undecided"
+        if ranked == each.judgement.outcome or not set(pair) <= set(ranking.order):
+            return each
+        if measure != each.by:
+            name = f"late {each.target.name}" if measure == "late" and each.target else ranking.name
+            why = f"it compares the {name}{'' if measure else ' with other options'}"
+        elif ranked == "undecided":
+            why = "it corrects for all pairs of methods"
+        elif _cannot_win(each, pair[0] if ranked == "confirmed" else pair[1]):
+            why = "it does not rule out a win after a missed target or a failed run"
+        elif ranking.p_holm(*pair) > ALPHA:
+            why = "a method that beats all others needs no correction there"
+        else:
+            why = "Holm's correction, which it uses, is less strict here than Bonferroni's"
+        found = "does not separate the two" if ranked == "undecided" else "finds a significant difference"
+        return each._replace(remarks=[*each.remarks, f"The general ranking {found}, because {why}"])
+
+    return replace(result, comparisons=list(map(explained, result.comparisons)))
+
+
+def _cannot_win(comparison: PlannedComparison, label: str) -> bool:
+    """Return whether a miss or a failed run keeps one side of a comparison from winning it."""
+    own_miss = ">" if label == comparison.against else "<"
+    return label in comparison.flaws or comparison.judgement.effect.bound in (own_miss, "~")

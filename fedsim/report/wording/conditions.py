@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
+from fedsim.core.concurrency import Allowance
 from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import FedsimError
+from fedsim.core.name_lists import shortened
 from fedsim.core.warning_kinds import Warned
+from fedsim.report.computed.concurrency import allowance_of
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.labels import strategy_name
@@ -126,3 +129,44 @@ def _has_equal_clients(run: Run) -> bool:
         return bool(run.clients["samples"].nunique() == 1)
     except (FedsimError, LookupError):
         return False
+
+
+def concurrency_warnings(groups: Groups, are_methods: bool = True) -> list[str]:
+    """Return a line for each size of federation in which groups may train different numbers of clients at once.
+
+    Unless the groups ``are_methods``, as in a study, a sweep that tries the same numbers for each strategy is fair.
+    """
+    by_size: dict[str, dict[str, Allowance]] = {}
+    for label, runs in without_references(groups).items():
+        if found := [each for run in runs if (each := allowance_of(run))]:
+            by_size.setdefault(str(runs[0].setting("clients")), {})[label] = max(found)
+    lines = []
+    for allowed in by_size.values():
+        tried: dict[str, set[int]] = {}
+        for label, each in allowed.items():
+            tried.setdefault(strategy_name(groups[label][0]), set()).add(each.clients)
+        if are_methods or len(set(map(frozenset, tried.values()))) > 1:
+            lines += unequal_concurrency(allowed)
+    return lines
+
+
+def unequal_concurrency(allowed: Mapping[str, Allowance]) -> list[str]:
+    """Return a line if methods, given by label, may train different numbers of clients."""
+    numbers: dict[int, list[str]] = {}
+    remedies: dict[str, list[str]] = {}
+    most = max((each.clients for each in allowed.values()), default=0)
+    for label, each in allowed.items():
+        numbers.setdefault(each.clients, []).append(label)
+        if each.setting and each.clients < most:
+            remedies.setdefault(f"{each.setting}={each.value_for(most)}", []).append(label)
+    if not remedies:
+        return []
+    counts = "; ".join(f"{_listed(numbers[count])}: {count}" for count in sorted(numbers, reverse=True))
+    remedy = ", and ".join(f"{override} for {_listed(labels)}" for override, labels in remedies.items())
+    topic = "methods are allowed to train different numbers of clients at once"
+    line = f"{topic} ({counts}); for equal concurrency, set {remedy}"
+    return [Warned(line, topic, f"{counts}; set {remedy}", -min(numbers) / most)]
+
+
+def _listed(labels: list[str]) -> str:
+    return shortened([f'"{each}"' if "," in each else each for each in labels], 4)

@@ -24,7 +24,7 @@ from fedsim.devices.costs import Energy
 from fedsim.legacy.settings import ignored_choices
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.report.computed.choice import values_text
-from fedsim.report.computed.concurrency import unequal_concurrency
+from fedsim.report.wording.conditions import unequal_concurrency
 from fedsim.report.writing.warning_lines import print_by_kind
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.cases import Case

@@ -1,18 +1,77 @@
-"""``fedsim report --best``: finds the groups of a sweep that differ only in tuned settings, and keeps the best."""
+"""Chooses the best of several tried settings and warns of doubts, for studies and for ``fedsim report --best``."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.report.computed.choice import Candidate, Choice, Criterion, choose
+from fedsim.core.warning_kinds import AT_EDGE, Warned, about, with_plain_texts
+from fedsim.report.computed.choice import Candidate, Choice, Criterion, edges, values_text
+from fedsim.report.wording.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, configuration_differences
 from fedsim.runs.grouping.labels import is_within
 from fedsim.runs.loading import Warn
 from fedsim.runs.settings import command_line_key
+
+
+def _add_by_hand(key: str, value: float, side: str) -> str:
+    return f"add a {side} value"
+
+
+def choose(
+    label: str,
+    candidates: Sequence[Candidate],
+    criterion: Criterion,
+    warn: Warn,
+    edge_remedy: Callable[[str, float, str], str] = _add_by_hand,
+    grids: Sequence[Sequence[Mapping[str, Any]]] = (),
+) -> Choice:
+    """Return the choice among the candidates of one method.
+
+    A candidate with a failed run is never chosen, and one with a diverged run only if all have one. Of equal scores,
+    the better final value wins, and then the smaller setting, so that the order of the candidates does not matter.
+
+    Args:
+        label: name of the method, for warnings.
+        candidates: one without runs only counts for the edges of the tried values.
+        criterion: what the runs are judged by.
+        warn: receives a line if the choice is doubtful, for example at the edge of the tried values.
+        edge_remedy: returns the end of that line, given the key, its best value, and ``smaller`` or ``larger``.
+        grids: the values of the candidates of each grid, whose edges count; default: all are of one grid.
+    """
+    criterion = criterion.for_candidates(candidates)
+    warn = with_plain_texts(warn)
+    if failed := [values_text(each.values) for each in candidates if each.failed]:
+        line = f"{label}: not all runs are complete, so these cannot be chosen: {'; '.join(failed)}"
+        warn(Warned(line, "failed tuning runs", severity=len(failed) / len(candidates)))
+    if _depends_on_priced_work(candidates, criterion):
+        for line in unpriced_work([each.runs for each in candidates]):
+            warn(about(label, line))
+    best = min((each for each in candidates if each.runs and not each.failed), key=criterion.rank, default=None)
+    edge_warnings = []
+    if best is not None and criterion.rank(best).has_diverged:
+        warn(about(label, "all tried settings have diverged; try smaller learning rates"))
+    elif best is not None:
+        if criterion.by == "time" and math.isinf(criterion.loss(best.runs)):
+            warn(about(label, "no setting has reached the target with all seeds, so the final value decides"))
+        for key, side in edges(best.values, grids or [[each.values for each in candidates]]).items():
+            value = best.values[key]
+            place = f"{label}: the best {key}={value}"
+            line = Warned(f"{place} is {AT_EDGE}; {edge_remedy(key, value, side)}", AT_EDGE, place)
+            edge_warnings.append(str(line))
+            warn(line)
+    return Choice(candidates, criterion, best, tuple(edge_warnings))
+
+
+def _depends_on_priced_work(candidates: Sequence[Candidate], criterion: Criterion) -> bool:
+    """Return whether the time or the energy of local work enters the scores, or has ended the runs."""
+    if criterion.by in ("time", "mean", "speed") and criterion.cost in ("time", "joules"):
+        return True
+    return any(run.summary.get("stopped") in ("time_limit", "joules") for each in candidates for run in each.runs)
 
 
 def keep_best(
