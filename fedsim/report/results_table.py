@@ -19,24 +19,24 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.names import method_label, with_graph_name
 from fedsim.plots.style import MEGABYTE
-from fedsim.report.computed.measures import COSTS, OWN, WORDS, _samples, run_values
-from fedsim.report.computed.outcome import Outcome, _capital
+from fedsim.report.computed.measures import COSTS, OWN, WORDS, finite_samples, run_values
+from fedsim.report.computed.outcome import Outcome, capitalized
 from fedsim.report.computed.pivot import Heading, pivot
 from fedsim.report.wording.opening import counted_warnings, warning_notes
 from fedsim.report.wording.overview import MISSES, last_fifth
-from fedsim.report.wording.paper import _BOLD, _cost_name, _cost_title, as_text_table
+from fedsim.report.wording.paper import BOLD_KEY, as_text_table, cost_name, cost_title
 from fedsim.report.wording.tables import Cell, PaperTable, TextTable
 from fedsim.report.writing.formats import (
     FORMATS,
-    _inert,
-    _inert_value,
-    _markdown_line,
-    _markdown_text,
-    _raw,
+    all_digits,
+    inert,
+    inert_value,
+    markdown_line,
     markdown_rows,
+    markdown_text,
 )
 from fedsim.report.writing.latex import as_paper_latex
-from fedsim.report.writing.page import _html_tables
+from fedsim.report.writing.page import html_tables
 from fedsim.report.writing.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name, value_name
 from fedsim.runs.grouping.group_list import notice_of
@@ -126,18 +126,18 @@ class ResultsTable:
             return f"{first}\n{ARGUMENTS}{self._arguments}\n{rest}"
         if format == "markdown":
             cells = [list(map(Cell, table.columns)), *table.sections[""]]
-            rows = [[("**{}**" if mark else "{}").format(_markdown_text(text)) for text, mark in row] for row in cells]
+            rows = [[("**{}**" if mark else "{}").format(markdown_text(text)) for text, mark in row] for row in cells]
             caption = table.caption
             if table.setting:
                 caption = f"Columns: {table.setting}. {caption}"
             notes = [caption, *warning_notes(counted_warnings(self._warnings))]
-            return "\n\n".join(["\n".join(markdown_rows(rows)), *map(_markdown_line, notes)]) + "\n"
+            return "\n\n".join(["\n".join(markdown_rows(rows)), *map(markdown_line, notes)]) + "\n"
         if format == "csv":
             writer = csv.writer(stream, lineterminator="\n")
-            writer.writerow(["method", _inert(table.setting or "column"), *self._numbers])
+            writer.writerow(["method", inert(table.setting or "column"), *self._numbers])
             for method, column, mean, std, seeds, _, reached in self._entries:
-                numbers = [_raw(mean), _raw(std), seeds, reached][: len(self._numbers)]
-                writer.writerow([_inert(method), _inert_value(column), *numbers])
+                numbers = [all_digits(mean), all_digits(std), seeds, reached][: len(self._numbers)]
+                writer.writerow([inert(method), inert_value(column), *numbers])
         else:
             print_verdict((), self._text_table, stream, all_columns=True)
         return stream.getvalue().lstrip("\n")
@@ -154,7 +154,7 @@ class ResultsTable:
 
     def _repr_html_(self) -> str:
         table = self._text_table
-        parts = _html_tables([replace(table, heading="", notes=[table.heading])])
+        parts = html_tables([replace(table, heading="", notes=[table.heading])])
         return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(parts)}</div>'
 
 
@@ -264,10 +264,10 @@ def _groups(outcome: Outcome, value: str) -> Groups:
 
 def _named_by_value(column: _Column, value: str) -> _Column:
     outcome = column.outcome
-    title = outcome.with_unit(_capital(outcome.comparison.target.metric))
+    title = outcome.with_unit(capitalized(outcome.comparison.target.metric))
     shown = outcome.with_unit(outcome.capital(outcome.short_name))
     if value in COSTS:
-        title = shown = _cost_name(value)
+        title = shown = cost_name(value)
     return column._replace(title=title, heading=Heading("", shown))
 
 
@@ -333,7 +333,7 @@ def _numbers(outcome: Outcome, ranking: Ranking | None, labels: Sequence[str], v
     samples: Mapping[str, Sample] = ranking.samples if ranking else {}
     if value == "best":
         groups, target = {label: outcome.comparison.groups[label] for label in labels}, outcome.comparison.target
-        samples = _samples(run_values(groups, target, value))
+        samples = finite_samples(run_values(groups, target, value))
     scale = 100 if outcome.in_per_cent else 1
     return {label: [scale * each.value for each in samples.get(label, {}).values()] for label in labels}
 
@@ -378,13 +378,13 @@ def _legend(entries: Sequence[_Entry]) -> str:
     if any(each.reached not in (None, each.seeds) for each in entries):
         text += f" {MISSES}."
     if any(each.cell.mark for each in entries):
-        text += f" {_BOLD} method."
+        text += f" {BOLD_KEY} method."
     return text
 
 
 def _subject(outcomes: Sequence[Outcome], value: str) -> str:
     if value in COSTS:
-        return _cost_title([each for each in outcomes if value in each.rankings], value)
+        return cost_title([each for each in outcomes if value in each.rankings], value)
     names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name) for each in outcomes))
     targets = [each.comparison.target for each in outcomes]
     chosen_by = " or ".join(dict.fromkeys(readable_name(each.selection_column, each.labels) for each in targets))

@@ -46,7 +46,7 @@ from fedsim.report.writing.figures import (
     with_rounds,
     write_figures,
 )
-from fedsim.report.writing.formats import FORMATS, _inert, _inert_value, as_csv
+from fedsim.report.writing.formats import FORMATS, as_csv, inert, inert_value
 from fedsim.report.writing.page import cases_page
 from fedsim.report.writing.pair_files import ablation_csv
 from fedsim.runs.grouping.cases import Case, label_in
@@ -207,7 +207,7 @@ class ScenarioReport(BaseReport):
         rows = []
         for case, text in zip(self.cases, texts, strict=True):
             fields = _case_fields(case).items()
-            own = {_inert(name): _inert_value(each) for name, each in fields}
+            own = {inert(name): inert_value(each) for name, each in fields}
             rows += [own | row for row in csv.DictReader(io.StringIO(text))]
         columns = sorted({name: None for row in rows for name in row}, key="warnings".__eq__)
         stream = io.StringIO()

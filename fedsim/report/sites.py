@@ -32,7 +32,7 @@ from fedsim.report.wording.sentences import named_few
 from fedsim.report.wording.site_verdict import site_verdict
 from fedsim.report.wording.tables import TextTable
 from fedsim.report.writing.figures import save_both
-from fedsim.report.writing.formats import _inert, _raw
+from fedsim.report.writing.formats import all_digits, inert
 from fedsim.report.writing.latex import as_latex
 from fedsim.report.writing.terminal import print_verdict
 from fedsim.runs.grouping.cases import study_name
@@ -228,7 +228,7 @@ class SiteReport:
         rows, stream = site_rows(self.results), io.StringIO()
         writer = csv.DictWriter(stream, list({name: None for row in rows for name in row}), lineterminator="\n")
         writer.writeheader()
-        texts = {str: _inert, float: _raw, bool: lambda each: str(each).lower()}
+        texts = {str: inert, float: all_digits, bool: lambda each: str(each).lower()}
         writer.writerows({name: texts.get(type(each), str)(each) for name, each in row.items()} for row in rows)  # type: ignore[operator]
         return stream.getvalue()
 

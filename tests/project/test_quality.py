@@ -120,3 +120,16 @@ def test_every_default_is_stated_once() -> None:
             known = defaults(written.pop("_target_"), group, PROVIDED.get(group, ()))
             assert written.keys() <= known.keys(), path
             assert [name for name, value in written.items() if value == known[name] != "???"] == [], path
+
+
+def test_studies_and_reports_import_no_private_names() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}: {alias.name}"
+        for package in ("studies", "report")
+        for path in (ROOT / "fedsim" / package).rglob("*.py")
+        for node in statements(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+        if alias.name.startswith("_") and not alias.name.endswith("__")
+    ]
+    assert found == []

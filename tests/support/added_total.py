@@ -31,7 +31,7 @@ def main() -> None:
     from fedsim.simulation.opening import ACCOUNTS
     from fedsim.strategies.dpsgd import DPSGD
     from fedsim.strategies.fedavg import FedAvg
-    from fedsim.studies.definition.sections import _budget
+    from fedsim.studies.definition.sections import read_budget
 
     @dataclass(frozen=True)
     class Stop(fedsim.Stop):
@@ -87,8 +87,8 @@ def main() -> None:
     assert not without_metrics.evaluated
     assert make_report([without_metrics]).text()
 
-    assert _budget({"steps": 7}) == {"steps": 7}
-    for wrong in (lambda: Stop(steps=1.5), lambda: _budget({"steps": 1.5})):
+    assert read_budget({"steps": 7}) == {"steps": 7}
+    for wrong in (lambda: Stop(steps=1.5), lambda: read_budget({"steps": 1.5})):
         with pytest.raises(fedsim.ConfigError, match=r"steps=1\.5"):
             wrong()
     with pytest.raises(fedsim.ConfigError, match="steps=50: peers count no steps"):

@@ -19,7 +19,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
-from fedsim.report.computed.run_metrics import late_mean
+from fedsim.report.computed.run_metrics import late_mean, mean_or_nan
 from fedsim.report.computed.targets import Target, choose_target, first_reaching
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
@@ -162,7 +162,7 @@ class Criterion:
 
     def loss(self, runs: Sequence[Run]) -> float:
         """Return the mean score of runs, with a sign such that smaller is better; infinity if it is not finite."""
-        mean = _mean(map(self.score, runs))
+        mean = mean_or_nan(map(self.score, runs))
         sign = -1 if self.larger_is_better and not self._scores_cost else 1
         return sign * mean if math.isfinite(mean) else math.inf
 
@@ -199,11 +199,6 @@ class Criterion:
         }
         last = replace(self, by="final").score(run)
         return not math.isfinite(last) or explosion(metrics, run.outcomes, {}) is not None
-
-
-def _mean(values: Iterable[float]) -> float:
-    numbers = list(values)
-    return sum(numbers) / len(numbers) if numbers else math.nan
 
 
 def criterion_for(
@@ -282,7 +277,7 @@ class Choice:
                 "misses the target": any(map(self.criterion.has_missed, each.runs)),
                 "failed": each.failed,
             }
-            score = _mean(map(self.criterion.score, each.runs))
+            score = mean_or_nan(map(self.criterion.score, each.runs))
             rows.append((values_text(each.values), score, ", ".join(name for name in remarks if remarks[name])))
         return rows
 

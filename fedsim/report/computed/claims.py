@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from fedsim.core.directions import largest_difference
-from fedsim.report.computed.measures import OWN, _metric, _over_folds, spans_decades
+from fedsim.report.computed.measures import OWN, metric_value, over_folds, spans_decades
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.report.computed.summaries import by_seed
 from fedsim.report.computed.targets import Target, choose_target, cost_to_target
@@ -117,7 +117,7 @@ def _samples_and_flaws(
     for label, own in values.items():
         # The mean of fewer folds would be measured on other rows.
         lacking = {seed_of(key) for key in expected - own.keys()}
-        samples.append(_over_folds({key: each for key, each in own.items() if seed_of(key) not in lacking}))
+        samples.append(over_folds({key: each for key, each in own.items() if seed_of(key) not in lacking}))
         if any(map(how_diverged, groups[label])):
             flaws[label] = "has diverged"
         elif lacking or not own:
@@ -140,7 +140,7 @@ def _values(groups: Groups, by: str, target: Target) -> tuple[dict[str, dict[str
             if by in CLAIM_COSTS:
                 value = cost_to_target(run, target, CLAIM_COSTS[by])
             else:
-                value = Value(own[label][at]) if own else _metric(run, target, by)
+                value = Value(own[label][at]) if own else metric_value(run, target, by)
             if run.finished and value is not None and math.isfinite(value.value):
                 values[label][key] = value
     return values, OWN if own else by

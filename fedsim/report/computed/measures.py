@@ -54,10 +54,10 @@ def rankings(comparison: Comparison, target: Target | None = None) -> dict[str, 
     about = target.larger_is_better, outsiders, target.metric
     if target.metric != "round":
         for kind in ("late", "final"):
-            samples = _samples(run_values(comparable if own and comparable else groups, target, kind))
+            samples = finite_samples(run_values(comparable if own and comparable else groups, target, kind))
             relative = spans_decades(target.metric) and _is_positive(samples.values())
             result[kind] = Ranking(samples, f"{kind} {target.metric}", "", relative, *about)
-    result[OWN] = Ranking(_samples(_own_values(groups, own)), f"{target.metric} on own rows", "", False, *about)
+    result[OWN] = Ranking(finite_samples(_own_values(groups, own)), f"{target.metric} on own rows", "", False, *about)
     return {key: each for key, each in result.items() if each.samples}
 
 
@@ -75,7 +75,7 @@ def run_values(groups: Groups, target: Target, measure: str) -> RunValues:
     if measure == OWN:
         return _own_values(groups, own_means(groups, target.metric))
     if measure in ("late", "final", "best"):
-        value_of = partial(_metric, target=target, kind=measure)
+        value_of = partial(metric_value, target=target, kind=measure)
     else:
         column = COSTS[measure].column if measure in COSTS else CLAIM_COSTS[measure]
         value_of = partial(cost_to_target, target=target, column=column)
@@ -93,7 +93,7 @@ def spans_decades(metric: str) -> bool:
 
 def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
     """Return the ranking by one of ``COSTS``. It has ratios, unless a run needs nothing to reach the target."""
-    samples = _samples(run_values(comparison.groups, target, cost))
+    samples = finite_samples(run_values(comparison.groups, target, cost))
     name, unit = f"{WORDS[cost].word} to target", comparison.time_unit if cost == "time" else WORDS[cost].unit
     relative, outsiders = _is_positive(samples.values()), _outsiders(comparison.groups)
     return Ranking(samples, name, unit, relative, outsiders=outsiders, diverged=tuple(comparison.diverged))
@@ -151,17 +151,17 @@ def _outsiders(groups: Groups) -> list[str]:
     return [label for label in groups if label not in contestants]
 
 
-def _samples(found: RunValues) -> dict[str, Sample]:
+def finite_samples(found: RunValues) -> dict[str, Sample]:
     """Return the numbers of the groups in which every run has a finite one."""
     samples: dict[str, Sample] = {}
     for label, values in found.items():
         finite = {seed: each for seed, each in values.items() if each is not None and math.isfinite(each.value)}
         if len(finite) == len(values):
-            samples[label] = _over_folds(finite)
+            samples[label] = over_folds(finite)
     return samples
 
 
-def _over_folds(values: Sample) -> Sample:
+def over_folds(values: Sample) -> Sample:
     """Return the mean of the folds of each seed. It is a bound if one of them is."""
     sample = {}
     for seed, folds in of_each_seed(values).items():
@@ -170,7 +170,8 @@ def _over_folds(values: Sample) -> Sample:
     return sample
 
 
-def _metric(run: Run, target: Target, kind: str) -> Value | None:
+def metric_value(run: Run, target: Target, kind: str) -> Value | None:
+    """Return a run's ``best``, ``late`` or final metric; None if it lacks the metric."""
     if not run.has_metric(metric := target.metric):
         return None
     if kind == "best":

@@ -83,7 +83,7 @@ class Outcome(NamedTuple):
 
     def capital(self, text: str) -> str:
         """Return a text with a capital letter, unless it begins with the metric's label, such as ``mIoU``."""
-        return text if self.metric_label and text.startswith(self.short_name) else _capital(text)
+        return text if self.metric_label and text.startswith(self.short_name) else capitalized(text)
 
     def shows(self, label: str) -> bool:
         """Return whether a method has a metric to show. After a divergence, only a share stays readable."""
@@ -91,7 +91,7 @@ class Outcome(NamedTuple):
         return has_metric and (self.in_per_cent or label not in self.comparison.diverged)
 
 
-def _capital(text: str) -> str:
+def capitalized(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run
-from fedsim.runs.grouping.groups import Groups, _settings_of_groups, distinctions
+from fedsim.runs.grouping.groups import Groups, distinctions, settings_of_groups
 from fedsim.runs.grouping.labels import is_within, sort_key, strategy_name
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, short_name
 
@@ -80,7 +80,7 @@ def _column_keys(differing: Sequence[str], columns: Sequence[str] | None) -> lis
 
 def _titles(groups: Groups, keys: Sequence[str]) -> tuple[dict[str, str], str, dict[str, Heading]]:
     """Return the title of each group's column, the key if these are the values of one setting, and their headings."""
-    settings = dict(zip(groups, _settings_of_groups(groups), strict=True))
+    settings = dict(zip(groups, settings_of_groups(groups), strict=True))
     values: dict[str, tuple[str, ...]] = dict.fromkeys(groups, ())
     prefixes = {}
     for key in keys:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 import numpy as np
 
@@ -69,3 +70,9 @@ def reversed_metrics(run: Run) -> list[str]:
         if signs[direction(name, stated_directions(run))] * (bound - ends[name]) > 0
         and not math.isclose(bound, ends[name], rel_tol=1e-6)
     ]
+
+
+def mean_or_nan(values: Iterable[float]) -> float:
+    """Return the mean of some numbers; NaN if there are none."""
+    numbers = list(values)
+    return sum(numbers) / len(numbers) if numbers else math.nan

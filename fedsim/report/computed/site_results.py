@@ -16,6 +16,7 @@ from fedsim.core.directions import largest_difference
 from fedsim.core.errors import one_line
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
+from fedsim.report.computed.run_metrics import mean_or_nan
 from fedsim.report.computed.site_statistics import (
     Difference,
     Gain,
@@ -93,18 +94,14 @@ class Site:
 
     def value(self, label: str | None) -> float:
         """Return the mean of a group over folds and seeds; NaN if it has no result here."""
-        return _mean(
-            [_mean([each.value for each in own.values()]) for own in self.scores.get(label or "", {}).values()]
+        return mean_or_nan(
+            [mean_or_nan([each.value for each in own.values()]) for own in self.scores.get(label or "", {}).values()]
         )
 
     @property
     def constant(self) -> float:
         """The metric of a constant answer; NaN if it is unknown."""
         return replace(self, scores=self.constants).value(next(iter(self.constants), None))
-
-
-def _mean(values: Sequence[float]) -> float:
-    return sum(values) / len(values) if values else math.nan
 
 
 @dataclass(frozen=True)
@@ -158,7 +155,7 @@ class SiteResults:
 
     def _lead(self, site: Site, label: str, other: Mapping[str, Mapping[Fold, Score]]) -> Difference | None:
         """Return by how much a group is better than other scores at a site."""
-        redrawn = site.test_rows / max(1, _mean(site.samples)) if self.is_client_test else 0.0
+        redrawn = site.test_rows / max(1, mean_or_nan(site.samples)) if self.is_client_test else 0.0
         better, worse = (site.scores.get(label, {}), other)[:: self.sign]
         return difference(better, worse, site.test_units, redrawn)
 
@@ -217,7 +214,9 @@ class SiteResults:
 
     def mean(self, label: str, without: Sequence[str] = ()) -> float:
         """Return the unweighted mean of a group over the clients that have a result, except those named."""
-        return _mean([site.value(label) for site in self.clients if label in site.scores and site.name not in without])
+        return mean_or_nan(
+            [site.value(label) for site in self.clients if label in site.scores and site.name not in without]
+        )
 
     def text(self, value: float, sign: str = "") -> str:
         """Return a value of the metric, or a difference, as a text."""
@@ -259,7 +258,7 @@ def site_results(comparison: Comparison, order: Sequence[str]) -> SiteResults | 
         held_out=_by_name(held_out),
         class_names=_class_names(groups),
         findings=data_findings(comparison.groups),
-        sites_per_unit=max(1.0, _mean(list(map(_sites_per_unit, all_runs)))),
+        sites_per_unit=max(1.0, mean_or_nan(list(map(_sites_per_unit, all_runs)))),
     )
     # Of several ways to train alone, a site would take the best.
     return replace(results, alone=max(alone, key=lambda label: results.sign * results.mean(label), default=None))

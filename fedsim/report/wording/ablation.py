@@ -8,7 +8,7 @@ from itertools import groupby
 
 from fedsim.plots.names import shown_label
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
-from fedsim.report.computed.outcome import _capital
+from fedsim.report.computed.outcome import capitalized
 from fedsim.report.computed.varied import Ablation
 from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_words, p_text, pair_text
 from fedsim.report.wording.paper import with_cases
@@ -63,7 +63,7 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
         )
         if any(each.bound for one in own for each in one.ranking.estimates.values()):
             caption += " Runs that miss the target count with their whole budget, which gives a bound."
-        columns, above = ["Method", setting, _capital(kind), "Wins", "p"], dict.fromkeys((2, 3, 4), "against best")
+        columns, above = ["Method", setting, capitalized(kind), "Wins", "p"], dict.fromkeys((2, 3, 4), "against best")
         tables.append(PaperTable(name, caption, columns, sections, above=above, keys=2))
     return tables
 

@@ -75,7 +75,7 @@ def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[Pa
             kind, even = ("ratio", 1) if judgement.relative else ("difference", 0)
             notes[f"Effect: the {kind} in {_measure(each)}; above {even}, {result.claim.method} is ahead."] = None
             prefix = f"{each.case}: " if each.case else ""
-            notes |= dict.fromkeys(f"{prefix}{line}." for line in _limits(result, each))
+            notes |= dict.fromkeys(f"{prefix}{line}." for line in limit_lines(result, each))
         caption = " ".join([_headline(result), *notes, _correction(result)])
         columns = ["Against", "Outcome", "Effect", f"{_level(result.comparisons[0])} interval", "Wins"]
         tables.append(PaperTable(f"{name}-{number}", caption, columns, sections))
@@ -113,7 +113,7 @@ def _correction(result: ClaimResult) -> str:
 def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
     judgement, method, rival = each.judgement, named(result.claim.method), named(each.against)
     start = f"{_against(each)}: {judgement.outcome}."
-    limits = [f"{line}." for line in _limits(result, each)]
+    limits = [f"{line}." for line in limit_lines(result, each)]
     if math.isnan(judgement.effect.value):
         return " ".join([start, *limits])
     is_behind = judgement.effect.value < neutral_value(judgement.relative)
@@ -139,7 +139,7 @@ def _for_the_rival(each: PlannedComparison) -> PlannedComparison:
     return each._replace(judgement=each.judgement._replace(effect=turned))
 
 
-def _limits(result: ClaimResult, each: PlannedComparison) -> list[str]:
+def limit_lines(result: ClaimResult, each: PlannedComparison) -> list[str]:
     """Return sentences, without a full stop, on what keeps the runs from deciding a comparison."""
     judgement, labels = each.judgement, (result.claim.method, each.against)
     missing = {"": (), "<": labels[:1], ">": labels[1:], "~": labels}[judgement.effect.bound]

@@ -11,7 +11,7 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, cost_ranking
 from fedsim.report.computed.targets import Target
-from fedsim.report.wording.tables import TextTable, _interval, _metric, _with_caveats
+from fedsim.report.wording.tables import TextTable, interval_text, metric_text, with_caveats
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Ranking
@@ -78,7 +78,7 @@ def overview_table(
     if ranking.relative and _RANGE in interval_legend(rows):
         legend = f"Means with {_RANGE} are geometric. {legend}"
     table = TextTable(f"{interval_legend(rows)}{legend}".rstrip(), list(columns), rows)
-    return _with_caveats(table, comparison, diverged_too=False)
+    return with_caveats(table, comparison, diverged_too=False)
 
 
 def interval_legend(rows: Sequence[Sequence[str]]) -> str:
@@ -258,7 +258,7 @@ def _metric_text(ranking: Ranking, label: str, target: Target, percent: bool) ->
         return cost_text(ranking, label)
     mean, _, high, _ = ranking.estimates[label]
     value = Interval(mean, high - mean, len(ranking.samples[label]))
-    return _interval(value, 2, 0.01) if percent else _metric(value, target)
+    return interval_text(value, 2, 0.01) if percent else metric_text(value, target)
 
 
 def _pair_cells(

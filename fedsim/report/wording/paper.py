@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from fedsim.plots.names import shown_label
 from fedsim.plots.panels import all_methods
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
-from fedsim.report.computed.outcome import Outcome, _capital
+from fedsim.report.computed.outcome import Outcome, capitalized
 from fedsim.report.wording.overview import MISSES, cost_text, last_fifth, pair_text
 from fedsim.report.wording.sentences import named_or_counted
 from fedsim.report.wording.tables import Cell, PaperTable, TextTable
@@ -25,7 +25,7 @@ NARROW_LABEL = 10
 """A longer label would widen the columns below it."""
 
 
-_BOLD, _UNDERLINED = "Bold: the best", "Underlined:"
+BOLD_KEY, _UNDERLINED = "Bold: the best", "Underlined:"
 
 
 _SIGNS = {"best": "*", "tied": "†", "": ""}
@@ -75,7 +75,7 @@ def as_text_table(table: PaperTable) -> TextTable:
         for first, *others in rows
     ]
     first, *others = (f"{name} {table.above.get(at, '')}".rstrip() for at, name in enumerate(table.columns))
-    heading = table.caption.replace(_BOLD, "A star marks the best").replace(_UNDERLINED, "Dagger (†):")
+    heading = table.caption.replace(BOLD_KEY, "A star marks the best").replace(_UNDERLINED, "Dagger (†):")
     heading = heading.strip()
     if table.setting:
         heading = f"Columns: {table.setting}. {heading}"
@@ -89,7 +89,7 @@ def _single(outcome: Outcome) -> PaperTable:
     columns, sentences = {"Method": [Cell(shown_label(label, groups[label])) for label in labels]}, []
     above = {}
     if measure in COSTS:
-        columns[_cost_name(measure)] = [_cost_cell(outcome, measure, label) for label in labels]
+        columns[cost_name(measure)] = [_cost_cell(outcome, measure, label) for label in labels]
         sentences.append(_cost_sentence([outcome], measure))
         if ranking.relative and baseline is not None and len(ranking.order) > 1:
             name = "Speed-up" if measure in ("time", "rounds") else "Saving"
@@ -210,7 +210,8 @@ def _seed_counts(outcomes: Sequence[Outcome]) -> list[int]:
     return sorted({seed_count(runs) for each in outcomes for runs in each.comparison.groups.values()})
 
 
-def _over_seeds(outcomes: Sequence[Outcome], what: str) -> str:
+def seeds_phrase(outcomes: Sequence[Outcome], what: str) -> str:
+    """Return the number of seeds after ``what``, as in ``mean of 3 seeds``; or ``one seed``."""
     counts = _seed_counts(outcomes)
     if counts == [1]:
         return "one seed"
@@ -232,26 +233,28 @@ def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
         else "mean ± half-width of the 95 % confidence interval over"
         for each in outcomes
     }
-    over = _over_seeds(outcomes, " or ".join(sorted(kinds)))
-    return f"{outcomes[0].capital(names)}, {_period(outcomes)}; {over}."
+    over = seeds_phrase(outcomes, " or ".join(sorted(kinds)))
+    return f"{outcomes[0].capital(names)}, {period_text(outcomes)}; {over}."
 
 
-def _period(outcomes: Sequence[Outcome]) -> str:
+def period_text(outcomes: Sequence[Outcome]) -> str:
     """Return when the metric is measured."""
     late = f"averaged {last_fifth(outcomes[0].comparison)}"
     own, keys = "at the end of each run, mean over sites", {each.metric_key for each in outcomes}
     return late if OWN not in keys else own if len(keys) == 1 else f"{late} (on own rows: {own})"
 
 
-def _cost_name(cost: str) -> str:
+def cost_name(cost: str) -> str:
+    """Return the heading of a cost's column, with its unit."""
     unit = WORDS[cost].unit.replace("bytes", "MB")
-    name = _capital(WORDS[cost].word)
+    name = capitalized(WORDS[cost].word)
     if unit:
         name += f" ({unit})"
     return name
 
 
-def _cost_title(outcomes: Sequence[Outcome], cost: str) -> str:
+def cost_title(outcomes: Sequence[Outcome], cost: str) -> str:
+    """Return the name of a cost together with its target."""
     target = outcomes[0].comparison.target
     metrics = {each.goal.rpartition(" ")[0] for each in outcomes}
     shared = f"{metrics.pop()} " if len(metrics) == 1 else ""
@@ -261,13 +264,13 @@ def _cost_title(outcomes: Sequence[Outcome], cost: str) -> str:
     if target.is_automatic:
         goal += ", a level chosen from the results"
     is_simulated = outcomes[0].rankings[cost].unit == "virtual s"
-    name = f"Simulated {_cost_name(cost).lower()}" if is_simulated else _cost_name(cost)
+    name = f"Simulated {cost_name(cost).lower()}" if is_simulated else cost_name(cost)
     return f"{name} to reach {goal}"
 
 
 def _cost_sentence(outcomes: Sequence[Outcome], cost: str) -> str:
     rankings = [each.rankings[cost] for each in outcomes]
-    text = f"{_cost_title(outcomes, cost)}; {_over_seeds(outcomes, _kind(rankings[0]))}."
+    text = f"{cost_title(outcomes, cost)}; {seeds_phrase(outcomes, _kind(rankings[0]))}."
     if any(each.reached(label) < len(sample) for each in rankings for label, sample in each.samples.items()):
         text += f" {MISSES}."
     return text
@@ -287,7 +290,7 @@ def _marks_sentence(outcomes: Sequence[Outcome], measure: str | None) -> str:
     ]
     if not any(each.mark(label) for each in rankings for label in each.order):
         return ""
-    text = f"{_BOLD} method"
+    text = f"{BOLD_KEY} method"
     if any(label in each.samples for each in rankings for label in each.outsiders):
         text += ", apart from references and diverged or unfinished runs"
     if _seed_counts(outcomes) == [1]:
@@ -295,7 +298,7 @@ def _marks_sentence(outcomes: Sequence[Outcome], measure: str | None) -> str:
     if any(each.tied for each in rankings):
         tests = "t-tests paired by seed at the 5 % level, allowing for multiple comparisons"
         text += f". {_UNDERLINED} next best, and {tie_text(rankings)} ({tests})"
-    return " ".join([f"{text}.", *(f"{_capital(each)}." for each in unmarked_rivals(outcomes, rankings))])
+    return " ".join([f"{text}.", *(f"{capitalized(each)}." for each in unmarked_rivals(outcomes, rankings))])
 
 
 def tie_text(rankings: Sequence[Ranking]) -> str:

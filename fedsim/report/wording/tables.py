@@ -66,10 +66,10 @@ def text_tables(comparison: Comparison) -> list[TextTable]:
     energy = [_energy_table(comparison)] if has_energy(comparison) else []
     tables = [*_result_tables(comparison), _totals_table(comparison), *differences, *energy]
     tables += _backhaul_tables(comparison)
-    return [_with_caveats(tables[0], comparison), *tables[1:]]
+    return [with_caveats(tables[0], comparison), *tables[1:]]
 
 
-def _with_caveats(table: TextTable, comparison: Comparison, diverged_too: bool = True) -> TextTable:
+def with_caveats(table: TextTable, comparison: Comparison, diverged_too: bool = True) -> TextTable:
     """Return a table of groups with the columns ``epsilon`` and ``diverged``, if any group has such a value."""
     epsilons = {
         label: f"{each.epsilon:.4g}{'*' if each.caveat else ''}" for label, each in comparison.guarantees.items()
@@ -91,13 +91,13 @@ def _result_tables(comparison: Comparison) -> list[TextTable]:
         return []
     columns = ["group", "seeds", f"final {target.name}", target.best_name]
     rows = [
-        [label, str(seed_count(groups[label])), _metric(summary.final, target), _metric(summary.best, target)]
+        [label, str(seed_count(groups[label])), metric_text(summary.final, target), metric_text(summary.best, target)]
         for label, summary in comparison.summaries[0].items()
     ]
     if comparison.worst:
         columns.append("final worst tenth")
         for row, label in zip(rows, groups, strict=True):
-            row.append(_metric(comparison.worst[label], target) if label in comparison.worst else NONE)
+            row.append(metric_text(comparison.worst[label], target) if label in comparison.worst else NONE)
     effort_columns = [*_effort_columns(comparison), "reached"]
     if len(comparison.targets) > 1:
         misses = any(
@@ -220,7 +220,7 @@ def _energy_table(comparison: Comparison) -> TextTable:
             reached = f"{joules.n}/{len(runs)}" if total.n else NONE
             row = [label, f"{target.level or 0:g}", _cost(_seconds, joules, len(runs)), reached]
             row.append(_cost_difference(comparison, label, target, "joules"))
-            row += [_seconds(total), _interval(wasted, 1, 0.01), _seconds(largest)]
+            row += [_seconds(total), interval_text(wasted, 1, 0.01), _seconds(largest)]
             rows.append(list(compress(row, shown.values())))
     caption = f"energy of the clients, {_MEAN} over seeds"
     note = "Servers, the core network and idle power are not counted. Wasted: tasks whose updates were not applied"
@@ -266,27 +266,27 @@ def heading(comparison: Comparison) -> str:
     return f"{prefix}{target.name}, {_MEAN} over seeds; {goal}{differ}"
 
 
-def _metric(value: Interval, target: Target) -> str:
+def metric_text(value: Interval, target: Target) -> str:
     """Return a value of the target's metric as text: accuracies with four decimals, other metrics with four digits."""
     if "accuracy" in target.metric:
-        return _interval(value, 4)
+        return interval_text(value, 4)
     half = "" if math.isnan(value.half) else f" ± {value.half:.2g}"
     return f"{rounded(value.mean, '.4g')}{half}" if value.n else NONE
 
 
 def _seconds(value: Interval) -> str:
-    return _interval(value, decimals_for(value.mean, 3))
+    return interval_text(value, decimals_for(value.mean, 3))
 
 
 def _count(value: Interval) -> str:
-    return _interval(value, 0 if math.isnan(value.half) else 1)  # the count of a single run is a whole number
+    return interval_text(value, 0 if math.isnan(value.half) else 1)  # the count of a single run is a whole number
 
 
 def _megabytes(value: Interval) -> str:
     """Return a number of bytes as text in MB, with one decimal, or two digits if it is less than 0.1 MB."""
     mean = value.mean / MEGABYTE
     decimals = max(1, decimals_for(mean, 2)) if abs(mean) < 0.1 else 1
-    return _interval(value, decimals, MEGABYTE)
+    return interval_text(value, decimals, MEGABYTE)
 
 
 def _difference(value: Interval, unit: float = 1.0, decimals: int | None = None) -> str:
@@ -303,10 +303,10 @@ def _difference(value: Interval, unit: float = 1.0, decimals: int | None = None)
     if decimals is None:
         half = 0.0 if math.isnan(value.half) else value.half
         decimals = decimals_for(max(abs(value.mean), half) / unit, 3)
-    return f"{_interval(value, decimals, unit, '+')} ({value.n})"
+    return f"{interval_text(value, decimals, unit, '+')} ({value.n})"
 
 
-def _interval(value: Interval, decimals: int, unit: float = 1.0, sign: str = "") -> str:
+def interval_text(value: Interval, decimals: int, unit: float = 1.0, sign: str = "") -> str:
     """Return a mean and the half-width of its interval, as in ``12.3 ± 0.4``.
 
     Args:

@@ -6,7 +6,8 @@ import math
 import re
 from collections.abc import Mapping
 
-from fedsim.report.computed.choice import NO_VALUES, Choice, _mean
+from fedsim.report.computed.choice import NO_VALUES, Choice
+from fedsim.report.computed.run_metrics import mean_or_nan
 from fedsim.report.wording.tables import TextTable
 from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.meanings import label_or_key
@@ -35,7 +36,7 @@ def choice_table(choices: Mapping[str, Choice], labels: Mapping[str, str] | None
         for values, score, remark in choice.rows():
             row = [worded(label), worded(values) or NO_VALUES, _score_text(score), criterion, remark]
             if has_paused:
-                row.append(_score_text(_mean(map(at_pause.score, choice.at_pause.get(values, ())))))
+                row.append(_score_text(mean_or_nan(map(at_pause.score, choice.at_pause.get(values, ())))))
             rows.append(row)
     return TextTable("hyperparameters tried, mean over seeds", columns, rows)
 

@@ -42,7 +42,7 @@ from fedsim.plots.text import literal, wrapped
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import Outcome
 from fedsim.report.wording.overview import goal_text, last_fifth, mid_sentence
-from fedsim.report.wording.paper import _over_seeds, _period, tie_text, unmarked_rivals
+from fedsim.report.wording.paper import period_text, seeds_phrase, tie_text, unmarked_rivals
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
 from fedsim.runs.reference import is_reference
@@ -204,7 +204,7 @@ def _ratio_panel(ax: Axes, outcome: Outcome, looks: Looks) -> None:
 
 def _ratio_key(outcomes: Sequence[Outcome]) -> str:
     rankings = [each.rankings[str(each.measure)] for each in outcomes]
-    parts = [_over_seeds(outcomes, "95 % confidence intervals over")]
+    parts = [seeds_phrase(outcomes, "95 % confidence intervals over")]
     parts.append("bold: best")
     if any(each.tied for each in rankings):
         parts.append(f"italic: next best, and {tie_text(rankings)}")
@@ -364,8 +364,8 @@ def _metric_figure(
         share_y(of_metric, link=True)
     label_edges(panels)
     bars = "± standard deviation" if _shows_deviation(style) else "and 95 % confidence interval"
-    over = _over_seeds(outcomes, f"mean {bars} of")
-    key = f"{_period(outcomes)}; {over}"
+    over = seeds_phrase(outcomes, f"mean {bars} of")
+    key = f"{period_text(outcomes)}; {over}"
     key = literal(key) + remark + _divergences(outcomes)
     lines = point_legend(looks, is_joined)
     explain(panels[0], lines if len(lines) <= MAXIMUM_LEGEND else [], key, True, looks.legend)

@@ -48,15 +48,15 @@ TEXT_COLUMNS = (
 
 def as_markdown(tables: Sequence[Block], verdict: Sequence[str] = ()) -> str:
     """Return tables as Markdown with aligned columns, after a paragraph with the sentences of a ``verdict``."""
-    texts = [_markdown_line(" ".join(verdict)) + "\n"] if verdict else []
+    texts = [markdown_line(" ".join(verdict)) + "\n"] if verdict else []
     for table in tables:
         if not isinstance(table, TextTable):
             texts.append(markdown_lists([table]).removesuffix("\n"))
             continue
-        lines = markdown_rows([[_markdown_text(text) for text in row] for row in [table.columns, *table.rows]])
-        lines += ["\n" + _markdown_line(note) for note in table.notes if note]
+        lines = markdown_rows([[markdown_text(text) for text in row] for row in [table.columns, *table.rows]])
+        lines += ["\n" + markdown_line(note) for note in table.notes if note]
         if table.heading:
-            lines = [_markdown_line(table.heading), "", *lines]
+            lines = [markdown_line(table.heading), "", *lines]
         texts.append("\n".join(lines) + "\n")
     return "\n".join(texts)
 
@@ -77,11 +77,11 @@ def markdown_lists(paragraphs: Sequence[Sequence[str]]) -> str:
     """Return paragraphs as Markdown. In each, the lines after the first are a list."""
     blocks = []
     for first, *items in paragraphs:
-        blocks += [_markdown_line(first), "\n".join(f"- {_markdown_line(each)}" for each in items)]
+        blocks += [markdown_line(first), "\n".join(f"- {markdown_line(each)}" for each in items)]
     return "".join(f"{each}\n\n" for each in blocks if each)
 
 
-def _markdown_text(text: str) -> str:
+def markdown_text(text: str) -> str:
     """Return a text in which nothing is markup. Only what needs it is escaped, so that the source stays readable."""
     text = MARKUP.sub(r"\\\g<0>", one_line(text))
     for mark in PAIRED_MARKUP:
@@ -90,9 +90,9 @@ def _markdown_text(text: str) -> str:
     return re.sub("<(?!=)", "&lt;", text)
 
 
-def _markdown_line(text: str) -> str:
+def markdown_line(text: str) -> str:
     """Return a text for a paragraph, whose first characters could make it a heading, a list or a quotation."""
-    return re.sub(r"^(\d+(?=[.)]\s)|(?=[#>+*\[-]))", r"\1\\", _markdown_text(text.lstrip()))
+    return re.sub(r"^(\d+(?=[.)]\s)|(?=[#>+*\[-]))", r"\1\\", markdown_text(text.lstrip()))
 
 
 def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequence[str] = ()) -> str:
@@ -115,13 +115,13 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
         for label, summary in summaries.items():
             row = _csv_row(comparison, label, target, summary)
             row |= _energy_and_backhaul_fields(comparison, label, target, energy)
-            row |= {name: _raw(value.mean) for name, value in work[label].items() if value.n}
+            row |= {name: all_digits(value.mean) for name, value in work[label].items() if value.n}
             if label in comparison.baselines:
                 row |= {"baseline": comparison.baselines[label], **_difference_fields(differences[label])}
             if warnings:
                 row["warnings"] = " | ".join(map(one_line, warnings))
             if for_spreadsheets:
-                row |= {name: _inert(row[name]) for name in TEXT_COLUMNS if row.get(name)}
+                row |= {name: inert(row[name]) for name in TEXT_COLUMNS if row.get(name)}
             writer.writerow(row)
     return stream.getvalue()
 
@@ -166,9 +166,9 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
         "metric": target.metric,
         "best_selected_by": target.selection_column,
         "weighting": total.weighting,
-        "total_rounds": _raw(total.rounds.mean),
-        "total_server_steps": _raw(total.server_steps.mean),
-        "total_updates": _raw(total.updates.mean),
+        "total_rounds": all_digits(total.rounds.mean),
+        "total_server_steps": all_digits(total.server_steps.mean),
+        "total_updates": all_digits(total.updates.mean),
     }
     for name, value in summary._asdict().items():
         row |= _fields(name, value)
@@ -180,9 +180,9 @@ def _csv_row(comparison: Comparison, label: str, target: Target, summary: Summar
             "reached": "" if is_reference(comparison.groups[label][0]) else summary.time.n,
         }
     if label in comparison.worst:
-        row["final_worst_tenth"] = _raw(comparison.worst[label].mean)
+        row["final_worst_tenth"] = all_digits(comparison.worst[label].mean)
     if guarantee := comparison.guarantees.get(label):
-        row |= {"epsilon": _raw(guarantee.epsilon), "delta": _raw(guarantee.delta)}
+        row |= {"epsilon": all_digits(guarantee.epsilon), "delta": all_digits(guarantee.delta)}
         row |= {"neighbours": guarantee.neighbours, "epsilon_caveat": guarantee.caveat}
     if comparison.diverged:
         row["diverged"] = len(comparison.diverged.get(label, ()))
@@ -204,27 +204,27 @@ def _energy_and_backhaul_fields(
 def _difference_fields(difference: Summary) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for name, value in difference._asdict().items():
-        fields[f"{name}_difference"] = _raw(value.mean)
-        fields[f"{name}_difference_half_width"] = _raw(value.half)
+        fields[f"{name}_difference"] = all_digits(value.mean)
+        fields[f"{name}_difference_half_width"] = all_digits(value.half)
         fields[f"{name}_pairs"] = value.n
     return fields
 
 
 def _fields(name: str, value: Interval) -> dict[str, str]:
     """Return a mean and its half-width by column. A cost is empty if no seed has reached the target."""
-    return {name: _raw(value.mean) if value.n else "", f"{name}_half_width": _raw(value.half)}
+    return {name: all_digits(value.mean) if value.n else "", f"{name}_half_width": all_digits(value.half)}
 
 
-def _inert(text: str) -> str:
+def inert(text: str) -> str:
     """Return a text with an apostrophe in front if a spreadsheet would read it as a formula."""
     return f"'{text}" if text.lstrip(" ").startswith(FORMULA_STARTS) else text
 
 
-def _inert_value(text: str) -> str:
-    """Return :func:`_inert` of a setting's value, unless that is a number."""
-    return _inert(text) if isinstance(parse_scalar(text), str) else text
+def inert_value(text: str) -> str:
+    """Return :func:`inert` of a setting's value, unless that is a number."""
+    return inert(text) if isinstance(parse_scalar(text), str) else text
 
 
-def _raw(value: float) -> str:
+def all_digits(value: float) -> str:
     """Return a number with all its digits; empty for nan."""
     return "" if math.isnan(value) else repr(value)

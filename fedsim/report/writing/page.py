@@ -18,7 +18,7 @@ from fedsim.plots.curves import MAXIMUM_LEGEND
 from fedsim.plots.lines import Looks
 from fedsim.plots.style import as_png
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.outcome import _capital
+from fedsim.report.computed.outcome import capitalized
 from fedsim.report.wording.description import methods_table, shared_table
 from fedsim.report.wording.opening import Block, Opening, counted_warnings, warning_tables
 from fedsim.report.wording.tables import TextTable
@@ -133,10 +133,10 @@ def _html_opening(
     tables: Sequence[Block],
     warnings: Sequence[str],
 ) -> list[str]:
-    body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{escape(about)}</p>', *_html_tables(preface)]
+    body = [f"<h1>{escape(title)}</h1>", f'<p class="quiet">{escape(about)}</p>', *html_tables(preface)]
     if verdict:
         body.append(f'<p class="verdict">{escape(" ".join(verdict))}</p>')
-    body += _html_tables(tables)
+    body += html_tables(tables)
     if warnings:
         items = "".join(f"<li>{escape(line)}</li>" for line in counted_warnings(warnings))
         body += ["<h2>Warnings</h2>", f'<ul class="warnings">{items}</ul>']
@@ -147,7 +147,7 @@ def _sections(
     groups: Groups, warnings: Sequence[str], tables: Sequence[Block], notes: Sequence[str], figures: Sequence[str]
 ) -> list[str]:
     """Return what follows the first screen of a page."""
-    body = ["<h2>Results</h2>", *_html_tables(tables)]
+    body = ["<h2>Results</h2>", *html_tables(tables)]
     body += ["<h2>What was run</h2>", *(f"<p>{escape(note)}</p>" for note in notes)]
     for table in (methods_table(groups), shared_table(groups)):
         body += [_html_table(table.columns, table.rows, table.heading, left=True)] if table.rows else []
@@ -178,15 +178,16 @@ def as_cell(
     The ``verdict`` is at the top, and the ``details`` are folded away at the end.
     """
     parts = [f"<p><strong>{escape(' '.join(verdict))}</strong></p>"] if verdict else []
-    parts += [*_html_tables(tables), *(f"<p>{escape(note)}</p>" for note in notes), _html_image(figure, "curves", 120)]
+    parts += [*html_tables(tables), *(f"<p>{escape(note)}</p>" for note in notes), _html_image(figure, "curves", 120)]
     if details:
-        parts += ["<details><summary>details and all tables</summary>", *_html_tables(details), "</details>"]
+        parts += ["<details><summary>details and all tables</summary>", *html_tables(details), "</details>"]
     inner = "".join(parts)
     # The classes keep MathJax from reading the text between two dollar signs as a formula.
     return f'<div class="tex2jax_ignore mathjax_ignore">{inner}</div>'
 
 
-def _html_tables(blocks: Sequence[Block]) -> list[str]:
+def html_tables(blocks: Sequence[Block]) -> list[str]:
+    """Return the HTML of tables and paragraphs."""
     parts = []
     for block in blocks:
         if isinstance(block, TextTable):
@@ -218,7 +219,7 @@ def _other_figures(comparison: Comparison, options: plots.FigureOptions, overvie
             continue
         remark = f", for the first {len(shown)} groups" if len(shown) < len(groups) else ""
         about = kind.about.replace("a metric", f"the {comparison.target.name}", 1) if metric else kind.about
-        figures.append(_html_figure(figure, f"{_capital(about)}{remark} (fedsim plot {name})."))
+        figures.append(_html_figure(figure, f"{capitalized(about)}{remark} (fedsim plot {name})."))
     return figures
 
 

@@ -11,9 +11,9 @@ from fedsim.report.computed.claims import ClaimResult
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, all_rankings
 from fedsim.report.computed.varied import Ablation
-from fedsim.report.wording.claim_texts import _limits
+from fedsim.report.wording.claim_texts import limit_lines
 from fedsim.report.wording.overview import compared_with
-from fedsim.report.writing.formats import _inert, _inert_value, _raw
+from fedsim.report.writing.formats import all_digits, inert, inert_value
 from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.ranking import Ranking
 
@@ -31,8 +31,8 @@ _PAIR_COLUMNS = (
 def _pair_fields(ranking: Ranking, label: str, other: str) -> list[str | int]:
     """Return the fields of ``_PAIR_COLUMNS``."""
     pair = ranking.pair(label, other)
-    estimate = ["ratio" if ranking.relative else "difference", *map(_raw, pair.estimate[:3]), pair.estimate.bound]
-    return [*estimate, pair.wins, pair.losses, pair.seeds, _raw(ranking.p_holm(label, other)), _raw(pair.p)]
+    estimate = ["ratio" if ranking.relative else "difference", *map(all_digits, pair.estimate[:3]), pair.estimate.bound]
+    return [*estimate, pair.wins, pair.losses, pair.seeds, all_digits(ranking.p_holm(label, other)), all_digits(pair.p)]
 
 
 def ranking_csv(comparison: Comparison, first: Mapping[str, Ranking]) -> str:
@@ -45,11 +45,11 @@ def ranking_csv(comparison: Comparison, first: Mapping[str, Ranking]) -> str:
         for label, mean in ranking.estimates.items():
             level, reached = (target.level, ranking.reached(label)) if key in COSTS else ("", "")
             is_first = str(label in ranking.first).lower()
-            row = [key, level, _inert(label), len(ranking.samples[label]), reached, is_first]
-            row += [*map(_raw, mean[:3]), mean.bound]
+            row = [key, level, inert(label), len(ranking.samples[label]), reached, is_first]
+            row += [*map(all_digits, mean[:3]), mean.bound]
             other = compared_with(comparison, ranking, label)
             if other is not None:
-                row += [_inert(other), *_pair_fields(ranking, label, other)]
+                row += [inert(other), *_pair_fields(ranking, label, other)]
             else:
                 row += [""] * (1 + len(_PAIR_COLUMNS))
             writer.writerow(row)
@@ -64,7 +64,7 @@ def ablation_csv(found: Sequence[Ablation]) -> str:
     writer.writerow([*columns.split(), *_PAIR_COLUMNS])
     for outcome, measure, method, ranking in found:
         for values in combinations(ranking.order, 2):
-            row = [*map(_inert, (outcome.case.scenario, method, outcome.case.setting)), *map(_inert_value, values)]
+            row = [*map(inert, (outcome.case.scenario, method, outcome.case.setting)), *map(inert_value, values)]
             writer.writerow([*row, measure, *_pair_fields(ranking, *values)])
     return stream.getvalue()
 
@@ -79,9 +79,9 @@ def claims_csv(results: Sequence[ClaimResult]) -> str:
         for each in result.comparisons:
             claim, judgement, target = result.claim, each.judgement, each.target
             texts = claim.text, result.outcome, each.case, claim.method, each.against, each.by
-            row: list[object] = [*map(_inert, texts), _inert(target.metric) if target else ""]
+            row: list[object] = [*map(inert, texts), inert(target.metric) if target else ""]
             row += [target.level if target and each.by in CLAIM_COSTS else "", judgement.outcome]
-            row += ["ratio" if judgement.relative else "difference", *map(_raw, judgement.effect[:3])]
+            row += ["ratio" if judgement.relative else "difference", *map(all_digits, judgement.effect[:3])]
             row += [judgement.effect.bound, judgement.confidence, judgement.wins, judgement.losses, judgement.seeds]
-            writer.writerow([*row, _inert("; ".join(_limits(result, each))), _inert(", ".join(claim.changed))])
+            writer.writerow([*row, inert("; ".join(limit_lines(result, each))), inert(", ".join(claim.changed))])
     return stream.getvalue()

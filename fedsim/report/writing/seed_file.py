@@ -10,7 +10,7 @@ from fedsim.report.computed.claims import ClaimResult
 from fedsim.report.computed.measures import OWN, all_rankings, run_values
 from fedsim.report.computed.outcome import Outcome
 from fedsim.report.computed.targets import Target
-from fedsim.report.writing.formats import _inert, _raw
+from fedsim.report.writing.formats import all_digits, inert
 from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.ranking import Ranking
@@ -41,7 +41,7 @@ def seeds_csv(outcomes: Sequence[Outcome], claims: Sequence[ClaimResult]) -> str
 
 def _names(measure: str, target: Target) -> tuple[str, str, float | None]:
     """Return the fields ``measure``, ``metric`` and ``target``."""
-    return measure, _inert(target.metric), None if measure in ("late", "final", OWN) else target.level
+    return measure, inert(target.metric), None if measure in ("late", "final", OWN) else target.level
 
 
 def _rows(outcome: Outcome, measure: str, target: Target, ranking: Ranking) -> Iterator[list[object]]:
@@ -51,6 +51,6 @@ def _rows(outcome: Outcome, measure: str, target: Target, ranking: Ranking) -> I
         for (key, each), run in zip(values.items(), groups[label], strict=True):
             if each is not None:
                 fold, _ = fold_of(run) or ("", 0)
-                row = [*map(_inert, (case.label, case.scenario, label)), seed_of(key), fold, *_names(measure, target)]
-                row += [_raw(each.value), str(each.missed).lower(), _raw(each.step)]
+                row = [*map(inert, (case.label, case.scenario, label)), seed_of(key), fold, *_names(measure, target)]
+                row += [all_digits(each.value), str(each.missed).lower(), all_digits(each.step)]
                 yield [*row, *how, str(label in ranking.order).lower()]

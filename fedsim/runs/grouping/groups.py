@@ -257,18 +257,19 @@ def relabelled(groups: Groups, labels: Labels | None) -> dict[str, Sequence[Run]
     return {text: groups[label] for label, text in new_labels(groups, labels).items()}
 
 
-def _settings_of_groups(groups: Groups) -> list[ComparedSettings]:
+def settings_of_groups(groups: Groups) -> list[ComparedSettings]:
+    """Return the settings of each group's first run, in a form that can be compared."""
     return comparable_settings([runs[0] for runs in groups.values()], [run for runs in groups.values() for run in runs])
 
 
 def distinctions(groups: Groups) -> dict[str, dict[str, str]]:
     """Return for each group the settings that distinguish it from others, such as ``{"partition.alpha": "0.1"}``."""
-    return dict(zip(groups, distinguishing_settings(list(groups.values()), _settings_of_groups(groups)), strict=True))
+    return dict(zip(groups, distinguishing_settings(list(groups.values()), settings_of_groups(groups)), strict=True))
 
 
 def configuration_differences(groups: Groups) -> dict[str, list[str]]:
     """Return every setting in which groups differ, by dotted key, with its value in each group."""
-    settings = _settings_of_groups(groups)
+    settings = settings_of_groups(groups)
     keys = dict.fromkeys(key for each in settings for key in each.values)
     differing = [key for key in keys if len({each.as_json(key) for each in settings}) > 1]
     return {key: [each.as_text(key) for each in settings] for key in differing}

@@ -11,18 +11,8 @@ from fedsim.configuration.inheritance import merged
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.studies.definition.sections import (
-    IMPORT_KEYS,
-    LIMITS,
-    _chosen,
-    _figure,
-    _labelled,
-    _mapping,
-    _method,
-    _seeds,
-    _settings,
-    _vary,
-)
+from fedsim.studies.definition import sections
+from fedsim.studies.definition.sections import IMPORT_KEYS, LIMITS, as_mapping
 from fedsim.studies.definition.study import STUDY_KEYS, Grid, Method, TunedBase
 from fedsim.studies.definition.tuned_values import TunedValues
 from fedsim.studies.definition.values import plain
@@ -33,33 +23,33 @@ LIKE = "like"
 
 def check_base(content: Mapping[str, Any]) -> None:
     """Check the keys, settings and methods of a base. It may lack what other studies add, such as the budget."""
-    _on_base({"base": plain(content)})
+    on_base({"base": plain(content)})
 
 
-def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
+def on_base(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return a study together with its ``base``, which is the content of a study, an included one's name, or None.
 
     Shared settings and those of each method are replaced one by one, and most other keys as a whole. The result also
     has ``layers``, ``method_layers`` and ``replaced_methods`` for :class:`Study`, and may have the base's ``tuned``.
     Its methods still include those that are ``left_out``, because variants may name them.
     """
-    content = _mapping("study", content, (*STUDY_KEYS, "base", *IMPORT_KEYS))
-    name, settings = content.pop("base", None), _settings("settings", content.get("settings"))
+    content = as_mapping("study", content, (*STUDY_KEYS, "base", *IMPORT_KEYS))
+    name, settings = content.pop("base", None), sections.flat_settings("settings", content.get("settings"))
     if name is None:
         return content | {"layers": [{}, settings]}
-    base = _on_base(name if isinstance(name, Mapping) else _included(name))
-    vary, old_vary = _vary(content.get("vary"), {}), _vary(base.get("vary"), {})
+    base = on_base(name if isinstance(name, Mapping) else _included(name))
+    vary, old_vary = sections.read_vary(content.get("vary"), {}), sections.read_vary(base.get("vary"), {})
     scenarios = {
-        label: _labelled(f"scenario {label}", label, each, "partition.alpha: 0.1")
-        for label, each in _mapping("scenarios", base.get("scenarios")).items()
+        label: sections.read_labelled(f"scenario {label}", label, each, "partition.alpha: 0.1")
+        for label, each in as_mapping("scenarios", base.get("scenarios")).items()
     }
     base |= {"title": None, "scenarios": scenarios, "layers": [*base["layers"], settings]}
     if "chosen" in base:
-        methods = {label: _method(label, each) for label, each in _mapping("methods", base.get("methods")).items()}
-        values = TunedValues(_chosen(base["chosen"], methods), list(scenarios), old_vary)
+        methods = sections.read_methods(base.get("methods"))
+        values = TunedValues(sections.read_chosen(base["chosen"], methods), list(scenarios), old_vary)
         base["tuned_base"] = TunedBase({label: without_like(each) for label, each in methods.items()}, values.in_case)
     if "chosen" in base or "chosen" in content or "tuned" not in base:
-        chosen = _chosen(base.pop("chosen", None), _mapping("methods", base.get("methods")))
+        chosen = sections.read_chosen(base.pop("chosen", None), as_mapping("methods", base.get("methods")))
         base["tuned"] = TunedValues({} if "chosen" in content else chosen, list(scenarios), old_vary)
     if content.get("budget") is not None or vary.keys() & LIMITS:
         for section in (base, *scenarios.values()):
@@ -70,9 +60,9 @@ def _on_base(content: Mapping[str, Any]) -> dict[str, Any]:
         _narrow_cases(base, content, old_vary, settings)
         _merge_labels(base, content)
         base["varied_by_base"] = old_vary
-    _merge_methods(base, _mapping("methods", content.pop("methods", None)), varied)
-    if "seeds" in base and isinstance(taken := _mapping("tuning", content.get("tuning")).get("seeds"), list):
-        base["seeds"] = [each for each in _seeds("seeds", base["seeds"]) if each not in taken]
+    _merge_methods(base, as_mapping("methods", content.pop("methods", None)), varied)
+    if "seeds" in base and isinstance(taken := as_mapping("tuning", content.get("tuning")).get("seeds"), list):
+        base["seeds"] = [each for each in sections.read_seeds("seeds", base["seeds"]) if each not in taken]
     return base | content
 
 
@@ -85,9 +75,9 @@ def _included(name: Any) -> dict[str, Any]:
 
 def _narrow_cases(base: dict[str, Any], content: dict[str, Any], vary: Grid, settings: Mapping[str, Any]) -> None:
     """Leave out the scenarios of a base that a study sets to null, and its ``vary`` if the study fixes that setting."""
-    if vary.keys() & {*settings, *_mapping("budget", content.get("budget"))}:
+    if vary.keys() & {*settings, *as_mapping("budget", content.get("budget"))}:
         del base["vary"]
-    scenarios = _mapping("scenarios", content.get("scenarios"))
+    scenarios = as_mapping("scenarios", content.get("scenarios"))
     if base["scenarios"] and None in scenarios.values():
         for label in [label for label, each in scenarios.items() if each is None]:
             check_choice("scenarios: the label to leave out", label, base["scenarios"])
@@ -96,18 +86,22 @@ def _narrow_cases(base: dict[str, Any], content: dict[str, Any], vary: Grid, set
 
 def _merge_labels(base: dict[str, Any], content: dict[str, Any]) -> None:
     """Keep the labels of a base in a study that has a ``figure`` of its own."""
-    base["inherited_labels"] = labels = _figure(base.get("figure")).get("labels", {})
-    if labels and (figure := _figure(content.get("figure"))):
+    base["inherited_labels"] = labels = sections.read_figure(base.get("figure")).get("labels", {})
+    if labels and (figure := sections.read_figure(content.get("figure"))):
         content["figure"] = figure | {"labels": labels | figure.get("labels", {})}
 
 
 def _merge_methods(base: dict[str, Any], changes: Mapping[str, Any], varied: Collection[str]) -> None:
     """Change the methods of a base, and what refers to them. They lose their own values of the ``varied`` keys."""
-    before = {label: _method(label, each) for label, each in _mapping("methods", base.get("methods")).items()}
+    before = sections.read_methods(base.get("methods"))
     methods, layers, tuned = {}, {}, base["tuned"]
     gone = base.get("left_out", set())
     for label, value in ({label: {} for label in before} | dict(changes)).items():
-        old, new, values = before.get(label, Method(label, {}, {})), _method(label, value), tuned.of_method(label)
+        old, new, values = (
+            before.get(label, Method(label, {}, {})),
+            sections.read_method(label, value),
+            tuned.of_method(label),
+        )
         if label in before and label in changes:
             replaced = replace(old, settings={**old.settings, **values})
             base.setdefault("replaced_methods", []).append(without_like(replaced))
@@ -121,7 +115,7 @@ def _merge_methods(base: dict[str, Any], changes: Mapping[str, Any], varied: Col
         # The rounds of a reference line are epochs, so it keeps its own values.
         freed = () if old.epochs else varied
         settings = {key: each for key, each in old.settings.items() if key not in freed}
-        methods[label] = _changed(replace(old, settings=settings, grid=old.grid_without(freed)), new)
+        methods[label] = changed_method(replace(old, settings=settings, grid=old.grid_without(freed)), new)
         tuned = tuned.without(label, [*freed, *new.settings, *new.grid_keys])
     if str(base.get("baseline")) in gone:
         del base["baseline"]
@@ -133,7 +127,7 @@ def without_like(method: Method) -> Method:
     return replace(method, settings={key: each for key, each in method.settings.items() if key != LIKE})
 
 
-def _changed(old: Method, new: Method) -> dict[str, Any]:
+def changed_method(old: Method, new: Method) -> dict[str, Any]:
     """Return a method as in a file. A new grid replaces an old value of its setting, and a new value an old grid."""
     settings = {key: each for key, each in old.settings.items() if not all(key in grid for grid in new.grids)}
     kept = replace(old, grid=old.grid_without([key.removeprefix("~") for key in new.settings]))

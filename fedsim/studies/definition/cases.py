@@ -13,7 +13,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.report.computed.choice import values_text
 from fedsim.runs.grouping.cases import Case, check_value_names
-from fedsim.studies.definition.sections import LIMITS, _budget
+from fedsim.studies.definition.sections import LIMITS, read_budget
 from fedsim.studies.definition.study import Method, Scenario, Study
 
 
@@ -53,7 +53,7 @@ def _study_of_case(study: Study, case: Case, scenario: Scenario, point: Mapping[
     return replace(
         study,
         settings=merged(study.settings, scenario.settings, {} if is_budget else point),
-        budget=_budget(point) if is_budget else scenario.budget or study.budget,
+        budget=read_budget(point) if is_budget else scenario.budget or study.budget,
         methods=[_in_case(each, case.label, study.chosen.get(case.label, {})) for each in study.methods],
         targets=case.targets,
         scenarios={},

@@ -11,31 +11,15 @@ from typing import Any
 from fedsim.configuration.inheritance import merged
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.core.checks import check_bool, check_choice, check_int
+from fedsim.core.directions import DIRECTIONS
 from fedsim.core.errors import ConfigError
 from fedsim.report.computed.choice import CRITERIA, NEED_TARGET
 from fedsim.report.computed.measures import COSTS
-from fedsim.studies.definition.base_merge import _on_base
+from fedsim.studies.definition import sections
+from fedsim.studies.definition.base_merge import on_base
 from fedsim.studies.definition.claims import read_claims, with_fitting_claims
 from fedsim.studies.definition.limitations import read_limitations
-from fedsim.studies.definition.sections import (
-    LIMITS,
-    _baseline,
-    _better,
-    _check_varied_budget,
-    _extend,
-    _figure,
-    _mapping,
-    _methods,
-    _metric,
-    _scenario,
-    _seeds,
-    _settings,
-    _shared_budget,
-    _targets,
-    _title,
-    _tuning,
-    _vary,
-)
+from fedsim.studies.definition.sections import LIMITS, as_mapping
 from fedsim.studies.definition.study import Study
 from fedsim.studies.definition.values import plain
 from fedsim.studies.definition.variants import with_variants
@@ -59,7 +43,7 @@ def read_study(content: Any, changes: Mapping[str, Any]) -> Study:
     Raises:
         ConfigError: naming the wrong key.
     """
-    content = _mapping("study", plain(content))
+    content = as_mapping("study", plain(content))
     stated = study = _study(content, changes)
     if (study.claims or study.title) and "claims" not in changes:
         while study.claims and "claims" not in content and isinstance(content["base"], Mapping):
@@ -75,23 +59,23 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     written, has_own_base = content, isinstance(content.get("base"), Mapping)
     if has_own_base and "vary" in changes:
         content = {**content, "vary": changes["vary"]}
-    content = with_variants(_on_base(content))
+    content = with_variants(on_base(content))
     extends_as_base = "tuning" not in written and not any(key.startswith("tuning.extend") for key in changes)
     _replace_sections(content, changes)
-    tuning = _tuning(content.get("tuning"), changes)
-    vary = _vary(content.get("vary"), changes)
+    tuning = sections.read_tuning(content.get("tuning"), changes)
+    vary = sections.read_vary(content.get("vary"), changes)
     keeps_target = "target" not in changes
     _replace_seeds_and_target(content, changes)
     limits = {key: value for key in LIMITS if (value := changes.pop(key, None)) is not None}
-    methods = _methods(content.get("methods"))
-    seeds = _seeds("seeds", content.get("seeds", [0, 1, 2]))
+    methods = list(sections.read_methods(content.get("methods"), required=True).values())
+    seeds = sections.read_seeds("seeds", content.get("seeds", [0, 1, 2]))
     scenarios = {
-        label: _scenario(label, each, vary, keeps_budget=not limits, keeps_target=keeps_target)
-        for label, each in _mapping("scenarios", content.get("scenarios")).items()
+        label: sections.read_scenario(label, each, vary, keeps_budget=not limits, keeps_target=keeps_target)
+        for label, each in as_mapping("scenarios", content.get("scenarios")).items()
     }
     budget = limits or content.get("budget")
-    _check_varied_budget(budget, vary)
-    layers = [*content["layers"], _settings("command line", changes)]
+    sections.check_varied_budget(budget, vary)
+    layers = [*content["layers"], sections.flat_settings("command line", changes)]
     study = Study(
         settings=merged(*layers),
         layers=layers,
@@ -102,35 +86,39 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         has_own_base=has_own_base,
         varied_by_base=content.get("varied_by_base", {}),
         inherited_labels=list(content.get("inherited_labels", ())),
-        budget=_shared_budget(budget, vary, scenarios),
+        budget=sections.read_shared_budget(budget, vary, scenarios),
         methods=methods,
         seeds=seeds,
-        tuning_seeds=_seeds("tuning.seeds", tuning.get("seeds", [default_tuning_seed(seeds)])),
+        tuning_seeds=sections.read_seeds("tuning.seeds", tuning.get("seeds", [default_tuning_seed(seeds)])),
         has_default_seed="seeds" not in tuning,
         by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
         has_default_tuning="by" not in tuning and tuning.get("metric") is None,
-        targets=_targets(content.get("target")),
+        targets=sections.read_targets(content.get("target")),
         metric=_metric(content.get("metric")),
-        better=_better(content.get("better")),
-        figure=_figure(content.get("figure")),
+        better=None if content.get("better") is None else check_choice("better", content["better"], DIRECTIONS),
+        figure=sections.read_figure(content.get("figure")),
         scenarios=scenarios,
         vary=vary,
         chosen=content["chosen"],
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
         tuning_metric=_metric(tuning.get("metric")),
         rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
-        title=_title(content.get("title")),
+        title=sections.read_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
-        extend=_extend(tuning.get("extend", 0), () if extends_as_base else methods),
+        extend=sections.read_extend(tuning.get("extend", 0), () if extends_as_base else methods),
         prune=check_bool("tuning.prune", tuning.get("prune", False)),
-        baseline=_baseline(content.get("baseline"), methods),
+        baseline=sections.read_baseline(content.get("baseline"), methods),
     )
     _check_size(study)
     _check_tuning(study)
     if "tuned" in content and not study.chosen:
         return replace(study, chosen=content["tuned"].for_cases_of(study))
     return study
+
+
+def _metric(value: Any) -> str | None:
+    return None if value is None else str(value)
 
 
 def _replace_sections(content: dict[str, Any], changes: dict[str, Any]) -> None:

@@ -12,7 +12,6 @@ from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.core.checks import check_choice, check_int, check_number, parse_scalar, suggest
 from fedsim.core.costs import limited_costs
-from fedsim.core.directions import DIRECTIONS
 from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
@@ -46,7 +45,7 @@ IMPORT_KEYS = ("classes", "python_path")
 """The keys that :mod:`fedsim.studies.definition.imports` reads."""
 
 
-def _mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> dict[str, Any]:
+def as_mapping(where: str, value: Any, allowed: Collection[str] | None = None) -> dict[str, Any]:
     """Require a mapping, or None for an empty one, with keys in ``allowed``."""
     if value is not None and not isinstance(value, Mapping):
         raise ConfigError(f"{where}={value}: must be a mapping, with lines such as `key: value`")
@@ -66,10 +65,10 @@ def _check_distinct(where: str, values: Iterable[Any]) -> None:
             raise ConfigError(f"{where}: has {value} twice; give it once")
 
 
-def _settings(where: str, value: Any) -> dict[str, Any]:
+def flat_settings(where: str, value: Any) -> dict[str, Any]:
     """Return settings by dotted key; ``local: {lr: 0.1}`` is ``local.lr: 0.1``."""
     pairs = []
-    for key, each in _mapping(where, value).items():
+    for key, each in as_mapping(where, value).items():
         is_section = key in GROUPS and isinstance(each, Mapping)
         pairs += [(f"{key}.{name}", inner) for name, inner in each.items()] if is_section else [(key, each)]
     pairs = [(full_override(re.sub(r"^(\w+\.)~", r"~\1", key)), each) for key, each in pairs]
@@ -84,39 +83,43 @@ def _settings(where: str, value: Any) -> dict[str, Any]:
     return dict(pairs)
 
 
-def _labelled(where: str, label: str, value: Any, example: str) -> dict[str, Any]:
+def read_labelled(where: str, label: str, value: Any, example: str) -> dict[str, Any]:
     """Check the label of a method or a scenario, and return its mapping."""
     if not label.strip() or not label.isprintable():
         raise ConfigError(f"{where}: a label must be one line of text")
     if value is not None and not isinstance(value, Mapping):
         raise ConfigError(f"{where}: {value}: must be a mapping of settings, such as {{{example}}}")
-    return _mapping(where, value)
+    return as_mapping(where, value)
 
 
-def _scenario(label: str, value: Any, vary: Collection[str], keeps_budget: bool, keeps_target: bool) -> Scenario:
+def read_scenario(label: str, value: Any, vary: Collection[str], keeps_budget: bool, keeps_target: bool) -> Scenario:
+    """Return a scenario. It loses its own budget or target where the command line replaces it."""
     where = f"scenario {label}"
-    content = _labelled(where, label, value, "partition.alpha: 0.1")
+    content = read_labelled(where, label, value, "partition.alpha: 0.1")
     budget, targets = content.pop("budget", None), content.pop("target", None)
     # Both forms are accepted, because the study itself has its settings under this key.
-    pairs = [*_settings(where, content.pop("settings", None)).items(), *_settings(where, content).items()]
+    pairs = [*flat_settings(where, content.pop("settings", None)).items(), *flat_settings(where, content).items()]
     _check_distinct(where, [key for key, _ in pairs])
     for key in vary:
         if key in dict(pairs) or (key in LIMITS and budget is not None):
             raise ConfigError(f"{where}: sets {key}, which vary sets, too; give it once")
     try:
-        budget, targets = None if budget is None else _budget(budget), None if targets is None else _targets(targets)
+        budget, targets = (
+            None if budget is None else read_budget(budget),
+            None if targets is None else read_targets(targets),
+        )
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from None
     return Scenario(dict(pairs), budget if keeps_budget else None, targets if keeps_target else None)
 
 
-def _vary(value: Any, changes: dict[str, Any]) -> dict[str, list[Any]]:
+def read_vary(value: Any, changes: dict[str, Any]) -> dict[str, list[Any]]:
     """Return the varied setting with its values. Values of the command line move here from ``changes``."""
     form = "one setting with a list of values, such as vary: {partition.alpha: [0.1, 1, 10]}"
     if value is not None and not isinstance(value, Mapping):
         raise ConfigError(f"vary={value}: must be {form}")
-    given = _mapping("vary", value)
-    vary = {key: given.pop(key) for key in LIMITS if key in given} | _settings("vary", given)
+    given = as_mapping("vary", value)
+    vary = {key: given.pop(key) for key in LIMITS if key in given} | flat_settings("vary", given)
     if len(vary) > 1:
         raise ConfigError(f"vary: has {' and '.join(vary)}, but must be {form}; write other settings as scenarios")
     for key, each in changes.items():
@@ -132,68 +135,73 @@ def _vary(value: Any, changes: dict[str, Any]) -> dict[str, list[Any]]:
         _check_distinct(f"vary: {key}", [float(each) if type(each) is int else each for each in values])
         if key in LIMITS:
             for each in values:
-                _budget({key: each})
+                read_budget({key: each})
         vary[key] = values
     return vary
 
 
-def _tuning(value: Any, changes: dict[str, Any]) -> dict[str, Any]:
+def read_tuning(value: Any, changes: dict[str, Any]) -> dict[str, Any]:
     """Return the section ``tuning``. Values of the command line move here from ``changes``."""
-    tuning = _mapping("tuning", value)
+    tuning = as_mapping("tuning", value)
     for key in [key for key in changes if key.startswith("tuning.")]:
         name, new = key.removeprefix("tuning."), plain(changes.pop(key))
         if name.startswith("extend."):
-            named = _settings("tuning.extend", old) if isinstance(old := tuning.get("extend"), Mapping) else {}
+            named = flat_settings("tuning.extend", old) if isinstance(old := tuning.get("extend"), Mapping) else {}
             name, new = "extend", named | {name.removeprefix("extend."): new}
         tuning[name] = new
-    return _mapping("tuning", tuning, ("seeds", "by", "metric", "extend", "prune"))
+    return as_mapping("tuning", tuning, ("seeds", "by", "metric", "extend", "prune"))
 
 
-def _extend(value: Any, methods: Iterable[Method]) -> int | dict[str, int]:
+def read_extend(value: Any, methods: Iterable[Method]) -> int | dict[str, int]:
     """Return ``tuning.extend``: one count for all keys, or a count for each named key."""
     if not isinstance(value, Mapping):
         return check_int("tuning.extend", value, minimum=0)
     known = [key.lstrip("+") for method in methods for key in method.grid_keys]
-    counts = {key.lstrip("+"): each for key, each in _settings("tuning.extend", value).items()}
+    counts = {key.lstrip("+"): each for key, each in flat_settings("tuning.extend", value).items()}
     for key in counts:
         if known and key not in known:
             raise ConfigError(f"tuning.extend: {key}: is in no grid, {suggest(key, dict.fromkeys(known))}")
     return {key: check_int(f"tuning.extend.{key}", each, minimum=0) for key, each in counts.items()}
 
 
-def _chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict[str, Any]]]:
+def read_chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict[str, Any]]]:
+    """Return the section ``chosen``: settings by case and method. ``labels`` are those of the study's methods."""
     return {
         case: {
-            label: _settings(f"chosen: {case}: {label}", each)
-            for label, each in _mapping(f"chosen: {case}", methods, labels).items()
+            label: flat_settings(f"chosen: {case}: {label}", each)
+            for label, each in as_mapping(f"chosen: {case}", methods, labels).items()
         }
-        for case, methods in _mapping("chosen", value).items()
+        for case, methods in as_mapping("chosen", value).items()
     }
 
 
-def _title(value: Any) -> str:
+def read_title(value: Any) -> str:
+    """Return the title on one line; empty without one."""
     if isinstance(value, Mapping | list | tuple):
         raise ConfigError(f"title={value}: must be text; put it in quotation marks if it has a colon or a comma")
     return "" if value is None else " ".join(str(value).split())
 
 
-def _targets(value: Any) -> list[float]:
+def read_targets(value: Any) -> list[float]:
+    """Return the levels of ``target``, which is a number, a list or None."""
     levels = value if isinstance(value, list) else [] if value is None else [value]
     return [check_number("target", parse_scalar(each)) for each in levels]
 
 
-def _methods(value: Any) -> list[Method]:
-    methods = [_method(label, each) for label, each in _mapping("methods", value).items()]
-    if not methods:
+def read_methods(value: Any, required: bool = False) -> dict[str, Method]:
+    """Return the methods by label; at least one if they are ``required``."""
+    methods = {label: read_method(label, each) for label, each in as_mapping("methods", value).items()}
+    if required and not methods:
         raise ConfigError("methods: must be given, such as methods: {FedAvg: {strategy: fedavg}}")
     return methods
 
 
-def _method(label: str, value: Any) -> Method:
+def read_method(label: str, value: Any) -> Method:
+    """Return a method with its settings and grids."""
     where = f"method {label}"
-    content = _labelled(where, label, value, "strategy: fedavg")
+    content = read_labelled(where, label, value, "strategy: fedavg")
     grids, epochs = _grids(f"{where}: grid", content.pop("grid", None)), content.pop("epochs", None)
-    settings = _settings(where, content)
+    settings = flat_settings(where, content)
     for key in settings:
         if all(key in grid for grid in grids):
             raise ConfigError(f"{where}: {key} is in its settings and in its grid; give it once")
@@ -206,7 +214,7 @@ def _grids(where: str, value: Any) -> list[Grid]:
     listed = value if isinstance(value, list) else [value]
     if isinstance(value, list) and not (value and all(isinstance(each, Mapping) for each in value)):
         raise ConfigError(f"{where}={value}: must be a mapping such as {{local.lr: [0.01, 0.1]}}, or a list of them")
-    grids: list[Grid] = [_settings(where, each) for each in listed]
+    grids: list[Grid] = [flat_settings(where, each) for each in listed]
     for key, values in (pair for grid in grids for pair in grid.items()):
         if not isinstance(values, list) or not values:
             raise ConfigError(f"{where}: {key}={values}: must be a list of values, such as [0.01, 0.1]")
@@ -216,8 +224,9 @@ def _grids(where: str, value: Any) -> list[Grid]:
     return grids
 
 
-def _budget(value: Any) -> dict[str, float]:
-    budget = {key: each for key, each in _mapping("budget", value, LIMITS).items() if each is not None}
+def read_budget(value: Any) -> dict[str, float]:
+    """Return the one limit of a budget, by its key."""
+    budget = {key: each for key, each in as_mapping("budget", value, LIMITS).items() if each is not None}
     if len(budget) != 1:
         given = f"has {' and '.join(budget)}, but " if budget else ""
         raise ConfigError(f"budget: {given}must have one of {', '.join(LIMITS)}, such as budget: {{time_limit: 300}}")
@@ -229,41 +238,34 @@ def _budget(value: Any) -> dict[str, float]:
     }
 
 
-def _check_varied_budget(budget: Any, vary: Mapping[str, Any]) -> None:
+def check_varied_budget(budget: Any, vary: Mapping[str, Any]) -> None:
+    """Reject a budget with a different limit than the one that ``vary`` sets."""
     varied_limits = vary.keys() & LIMITS
-    if varied_limits and (other := _mapping("budget", budget).keys() - varied_limits):
+    if varied_limits and (other := as_mapping("budget", budget).keys() - varied_limits):
         raise ConfigError(f"budget: has {other.pop()}, but vary sets the budget; leave out one of them")
 
 
-def _shared_budget(value: Any, vary: Mapping[str, Any], scenarios: Mapping[str, Scenario]) -> dict[str, float]:
+def read_shared_budget(value: Any, vary: Mapping[str, Any], scenarios: Mapping[str, Scenario]) -> dict[str, float]:
     """Return the budget of the whole study, which may be missing if each case has its own."""
     has_budgets = vary.keys() & LIMITS or (scenarios and all(each.budget for each in scenarios.values()))
     if has_budgets and value is None:
         return {}
-    return _budget(value)
+    return read_budget(value)
 
 
-def _metric(value: Any) -> str | None:
-    return None if value is None else str(value)
-
-
-def _better(value: Any) -> str | None:
-    return None if value is None else check_choice("better", value, DIRECTIONS)
-
-
-def _baseline(value: Any, methods: Iterable[Method]) -> str | None:
+def read_baseline(value: Any, methods: Iterable[Method]) -> str | None:
     """Return the label of the baseline; default: the first method that is no reference."""
     if value is None:
         return next((each.label for each in methods if not each.epochs), None)
     return check_choice("baseline", str(value), [each.label for each in methods])
 
 
-def _figure(value: Any) -> dict[str, Any]:
+def read_figure(value: Any) -> dict[str, Any]:
     """Return the options of the figure."""
-    figure = _mapping("figure", value, ("x", "labels", *CurveOptions.__annotations__))
+    figure = as_mapping("figure", value, ("x", "labels", *CurveOptions.__annotations__))
     check_options({key: each for key, each in figure.items() if key not in ("x", "labels")})
     if "labels" in figure:
-        labels = _mapping("figure.labels", figure["labels"])
+        labels = as_mapping("figure.labels", figure["labels"])
         words = {"True": "true", "False": "false", "None": "null"}  # as the values of vary are written
         figure["labels"] = {words.get(key, key): check_setting_label(key, text) for key, text in labels.items()}
     if "x" in figure:
@@ -272,7 +274,8 @@ def _figure(value: Any) -> dict[str, Any]:
     return figure
 
 
-def _seeds(key: str, value: Any) -> list[int]:
+def read_seeds(key: str, value: Any) -> list[int]:
+    """Return a list of distinct seeds. ``key`` names it in errors."""
     if not isinstance(value, list) or not value:
         raise ConfigError(f"{key}={value}: must be a list of seeds, such as [0, 1, 2]")
     seeds = [check_int(key, parse_scalar(each)) for each in value]

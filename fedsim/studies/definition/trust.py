@@ -49,11 +49,12 @@ def check_names(study: Study, given: Mapping[str, Any]) -> None:
 
 def _check(settings: Iterable[tuple[str, Any]], where: str = "") -> None:
     for key, value in settings:
-        if reason := _danger(key, value):
+        if reason := danger_of(key, value):
             raise ConfigError(f"{where}{key}={value}: {reason}; {REMEDY}")
 
 
-def _danger(key: str, value: Any) -> str | None:
+def danger_of(key: str, value: Any) -> str | None:
+    """Return why a setting from a file needs trust; None if it is harmless."""
     key = key.lstrip("+")
     if key.partition(".")[0] in EXECUTION:
         return "may reach other machines or folders, and belongs on the command line"

@@ -7,8 +7,8 @@ from typing import Any
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.studies.definition.base_merge import LIKE, _changed, without_like
-from fedsim.studies.definition.sections import _chosen, _mapping, _method
+from fedsim.studies.definition.base_merge import LIKE, changed_method, without_like
+from fedsim.studies.definition.sections import as_mapping, read_chosen, read_method
 from fedsim.studies.definition.study import Method
 from fedsim.studies.definition.tuned_values import TunedValues
 
@@ -18,16 +18,16 @@ def with_variants(content: Mapping[str, Any]) -> dict[str, Any]:
 
     All bases are merged first, so that a variant follows later changes of its original.
     """
-    written, left_out = _mapping("methods", content.get("methods")), content.get("left_out", ())
-    methods = {label: _method(label, each) for label, each in written.items()}
+    written, left_out = as_mapping("methods", content.get("methods")), content.get("left_out", ())
+    methods = {label: read_method(label, each) for label, each in written.items()}
     written = {label: each for label, each in written.items() if label not in left_out}
-    chosen = TunedValues(_chosen(content.get("chosen"), written), (), {})
+    chosen = TunedValues(read_chosen(content.get("chosen"), written), (), {})
     chains, layers = {}, {}
     for label in written:
         chains[label] = first, *variants = _chain(label, methods)
         for each in variants:
-            written[label] = _changed(first, each)
-            first = _method(label, written[label])
+            written[label] = changed_method(first, each)
+            first = read_method(label, written[label])
         if variants:
             layers[label] = [layer for each in chains[label] for layer in _layers(each, content, chosen)]
     changed = {"methods": written, "variant_layers": layers, "chosen": chosen.along(chains).chosen}

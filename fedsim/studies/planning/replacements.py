@@ -16,7 +16,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs.trust import distrusting
 from fedsim.studies.definition.study import Method, Study
-from fedsim.studies.definition.trust import REMEDY, WaryComposer, _danger
+from fedsim.studies.definition.trust import REMEDY, WaryComposer, danger_of
 from fedsim.studies.definition.values import value_text
 from fedsim.sweeps.one_run.shared_settings import fit
 
@@ -45,7 +45,7 @@ def replaced_keys(
 
     def parts_of(layer: Layer) -> ChosenParts:
         if is_wary:  # `check_names` has not seen the values that later layers have replaced
-            layer = {key: each for key, each in layer.items() if settings.get(key) == each or not _danger(key, each)}
+            layer = {key: each for key, each in layer.items() if settings.get(key) == each or not danger_of(key, each)}
         return composer.parts(overrides_of(layer))
 
     *bases, file, typed = study.layers
@@ -72,7 +72,7 @@ def serves_replaced_method(case: Study, override: str, composer: Composer) -> bo
         for point in method.points:
             own = {**method.settings, **point}
             try:
-                if isinstance(composer, WaryComposer) and any(_danger(*each) for each in own.items()):
+                if isinstance(composer, WaryComposer) and any(danger_of(*each) for each in own.items()):
                     return True
             except ConfigError:  # an unknown choice
                 return True

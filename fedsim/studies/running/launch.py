@@ -25,7 +25,7 @@ from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.reuse.kept_states import keeping_states
 from fedsim.sweeps.checking.checks import RunChecks, print_alike_once
 from fedsim.sweeps.checking.other_seeds import OtherSeeds
-from fedsim.sweeps.command import _compose_sweep, _plugin_settings, runs_here
+from fedsim.sweeps.command import compose_sweep, plugin_settings, runs_here
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.loader import SweepConfigLoader
@@ -51,8 +51,8 @@ class Launch:
         overrides = ["hydra.mode=MULTIRUN", *overrides]
         # An experiment that the study uses may name other plugins, which are for its own sweeps.
         overrides += [f"{key}=fedsim" for key in PLUGINS if not any(each.startswith(f"{key}=") for each in overrides)]
-        self._config = _compose_sweep(overrides)
-        self.overrides = [*overrides, *_plugin_settings(self._config, overrides, jobs)]
+        self._config = compose_sweep(overrides)
+        self.overrides = [*overrides, *plugin_settings(self._config, overrides, jobs)]
         if any(each.startswith("hydra.launcher.") for each in overrides):  # they were left out until they were checked
             self._config = compose(overrides, RunMode.MULTIRUN)
         if jobs is not None:
