@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -13,11 +12,10 @@ from fedsim.calibration.measured import gradients_per_step, is_dropin, measured_
 from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import SHORTEST
-from fedsim.core.name_lists import shortened
 from fedsim.devices.network import BYTES_PER_MEGABIT
 from fedsim.devices.step_terms import MEASURED_RULE, extra_seconds, rule_name, untimed
 from fedsim.runs import Run
-from fedsim.runs.site_records import MIXED_AT_SERVER
+from fedsim.runs.site_records import MIXED_AT_SERVER, named_clients
 
 FEWEST_TASKS = 2
 """More than half of the clients must have finished this many tasks."""
@@ -92,7 +90,7 @@ def calibrate(run: Run) -> Calibration:
     _fit_compute(result, run, done)
     if idle := devices.index[devices["tasks"] == 0].tolist():
         devices.loc[idle] = devices.loc[idle].fillna(devices.median())
-        result.notes.append(f"{_named(idle)}: no task has finished; the table has the medians of the others")
+        result.notes.append(f"{named_clients(idle)}: no task has finished; the table has the medians of the others")
     _separate_terms(result, run)
     return result
 
@@ -139,10 +137,12 @@ def _fit_link(result: Calibration, way: str, is_real: bool) -> None:
                 "got; it shows if clients transfer both alone and together, as with a smaller cohort"
             )
         if fit.at_least:
-            result.notes.append(f"{way} of {_named(fit.at_least)}: limited no transfer, so the table has the server's")
+            result.notes.append(
+                f"{way} of {named_clients(fit.at_least)}: limited no transfer, so the table has the server's"
+            )
     if missing := devices.index[devices[way].isna() & (devices["tasks"] > 0)].tolist():
         result.notes.append(
-            f"{way} of {_named(missing)}: the {name} are too small or too fast; their time is part of startup"
+            f"{way} of {named_clients(missing)}: the {name} are too small or too fast; their time is part of startup"
         )
 
 
@@ -174,8 +174,8 @@ def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
     result.jitter = float(np.sqrt(np.nansum(np.square(np.array(factors) - 1)) / max(len(factors) - len(fits), 1)))
     if inseparable:
         result.notes.append(
-            f"seconds_per_step of {_named(inseparable)}: includes fixed time, so it only holds for the same number of "
-            "steps; tasks of different lengths, as FedCompass gives them, tell the two apart"
+            f"seconds_per_step of {named_clients(inseparable)}: includes fixed time, so it only holds for the same "
+            "number of steps; tasks of different lengths, as FedCompass gives them, tell the two apart"
         )
     if times_steps and "gradients_per_step" not in run.manifest:
         result.notes.append("seconds_per_step: before 0.3.0 it included trial steps of a user's code; deploy again")
@@ -185,10 +185,3 @@ def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
         result.notes.append(
             "evaluations at the nodes are not simulated; the time that tasks waited for them is included"
         )
-
-
-def _named(clients: Iterable[object]) -> str:
-    """Return a text such as ``clients 0, 2``."""
-    names = list(clients)
-    noun = "clients" if len(names) > 1 else "client"
-    return f"{noun} {shortened(names)}"

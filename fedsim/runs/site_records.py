@@ -56,7 +56,7 @@ def site_records(summary: Mapping[str, Any]) -> list[SiteRecord]:
         return []
 
 
-def named_clients(clients: Iterable[int]) -> str:
+def named_clients(clients: Iterable[object]) -> str:
     """Return a text such as ``client 2`` or ``clients 0, 1 and 2``."""
     names = list(clients)
     if len(names) < 2:

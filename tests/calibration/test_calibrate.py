@@ -76,7 +76,7 @@ def test_what_equal_rounds_cannot_tell_apart_is_said() -> None:
     assert found.server["down"] is None
     assert {note.partition(":")[0] for note in found.notes} >= {
         "network.server_out",
-        "seconds_per_step of clients 0, 1, 2, 3",
+        "seconds_per_step of clients 0, 1, 2 and 3",
     }
     np.testing.assert_allclose(found.devices["seconds_per_step"], DEVICES["seconds_per_step"] + DEVICES["startup"] / 10)
     again = replay(found)

@@ -87,7 +87,7 @@ def test_a_study_warns_before_it_runs_and_its_remedy_works(capsys: Any) -> None:
     study = {"settings": settings, "budget": {"time_limit": 1}, "methods": methods}
     Plan(read_study(study, {}), [], True, False)
     said = capsys.readouterr().err
-    assert "(fedcompass: 30; fedavg, fedbuff: 10)" in said
+    assert "(fedcompass: 30; fedavg and fedbuff: 10)" in said
     for key, value, label in re.findall(r"(\S+)=(\d+) for (\w+)", said):
         methods[label][key] = int(value)
     Plan(read_study(study, {}), [], True, False)

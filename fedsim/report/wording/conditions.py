@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from fedsim.core.concurrency import Allowance
 from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import FedsimError
-from fedsim.core.name_lists import shortened
 from fedsim.core.warning_kinds import Warned
 from fedsim.report.computed.concurrency import allowance_of
+from fedsim.report.wording.sentences import named_few
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.labels import strategy_name
@@ -161,12 +161,8 @@ def unequal_concurrency(allowed: Mapping[str, Allowance]) -> list[str]:
             remedies.setdefault(f"{each.setting}={each.value_for(most)}", []).append(label)
     if not remedies:
         return []
-    counts = "; ".join(f"{_listed(numbers[count])}: {count}" for count in sorted(numbers, reverse=True))
-    remedy = ", and ".join(f"{override} for {_listed(labels)}" for override, labels in remedies.items())
+    counts = "; ".join(f"{named_few(numbers[count])}: {count}" for count in sorted(numbers, reverse=True))
+    remedy = ", and ".join(f"{override} for {named_few(labels)}" for override, labels in remedies.items())
     topic = "methods are allowed to train different numbers of clients at once"
     line = f"{topic} ({counts}); for equal concurrency, set {remedy}"
     return [Warned(line, topic, f"{counts}; set {remedy}", -min(numbers) / most)]
-
-
-def _listed(labels: list[str]) -> str:
-    return shortened([f'"{each}"' if "," in each else each for each in labels], 4)
