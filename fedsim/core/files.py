@@ -193,6 +193,14 @@ def sync(path: Path) -> None:
         os.close(descriptor)
 
 
+def is_held(file: Path) -> bool:
+    """Return whether a file exists and is locked."""
+    try:
+        return bool(is_locked(file))
+    except OSError:
+        return False
+
+
 def is_locked(path: Path) -> bool | None:
     """Return whether :func:`lock_file` holds an existing file, which may be read-only; None without locks."""
     with open_plain(path) as file:

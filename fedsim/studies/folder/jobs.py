@@ -24,7 +24,7 @@ import yaml
 
 from fedsim.configuration.yaml_files import SUFFIXES
 from fedsim.core.errors import FedsimError
-from fedsim.core.files import is_locked, lock_file
+from fedsim.core.files import is_held, lock_file
 from fedsim.core.snapshot import current_snapshot
 from fedsim.runs import print_warning
 from fedsim.runs.results import read_mapping
@@ -53,7 +53,7 @@ def job_versions(inputs: Mapping[str, str]) -> dict[str, str]:
 def other_versions(folder: Path, versions: Mapping[str, str]) -> dict[Path, set[str]]:
     """Return the names of the inputs in which living jobs differ, by the file of each such job."""
     found = {}
-    for path in filter(_is_alive, folder.glob(f"{PREFIX}-*")):
+    for path in filter(is_held, folder.glob(f"{PREFIX}-*")):
         with contextlib.suppress(FedsimError):  # it has just ended
             theirs = read_mapping(path)
             if names := {key.partition("\t")[0] for key, each in versions.items() if theirs.get(key, each) != each}:
@@ -81,20 +81,13 @@ def taking_turns(folder: Path, versions: Mapping[str, str]) -> Iterator[None]:
                 stack.callback(own.unlink, missing_ok=True)
                 os.write(file.fileno(), json.dumps(versions).encode())
                 for path in folder.glob(f"{PREFIX}-*"):
-                    if not _is_alive(path):  # that of a killed job
+                    if not is_held(path):  # that of a killed job
                         path.unlink(missing_ok=True)
         if others:
             print_warning(f"{conflict_text(folder, others)}; this one waits until that job has ended")
-        while any(map(_is_alive, others)):
+        while any(map(is_held, others)):
             time.sleep(WAIT_SECONDS)
         yield
-
-
-def _is_alive(path: Path) -> bool:
-    try:
-        return bool(is_locked(path))
-    except OSError:
-        return False
 
 
 def _locked(path: Path) -> IO[str]:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import ConfigError, Interrupted
+from fedsim.core.files import is_held
 from fedsim.core.process.threads import limit_threads
 from fedsim.core.repeats import run_warnings, shown_by
 from fedsim.pool.connection import import_ray
@@ -27,7 +28,7 @@ from fedsim.runs.provenance.ingredients import THE_DATA, Change, Difference, Ide
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.storage.recompute import home
 from fedsim.runs.storage.resuming import ChangedError
-from fedsim.sweeps.on_ray.shared_folder import is_held, trying
+from fedsim.sweeps.on_ray.shared_folder import trying
 from fedsim.sweeps.one_run.failures import Failure
 from fedsim.sweeps.one_run.members import MemberRunner
 from fedsim.sweeps.one_run.outdated import readable_runs

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError, Interrupted
-from fedsim.core.files import is_locked, lock_file
+from fedsim.core.files import is_held, lock_file
 from fedsim.runs.loading import MARKER
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
@@ -61,11 +61,3 @@ def trying(lock: Path, name: str) -> Iterator[bool]:
                 # The command could not change files that belong to another user, such as a container's root.
                 shares = trial.stat().st_uid == lock.stat().st_uid
         yield shares
-
-
-def is_held(file: Path) -> bool:
-    """Return whether a file exists and is locked."""
-    try:
-        return bool(is_locked(file))
-    except OSError:
-        return False
