@@ -599,7 +599,7 @@ _THIRTEENTH = (
     ),
     ("report.computed.best", "report.choosing"),
     ("report.computed.choice", "report.choosing", "choose"),
-    ("report.computed.unpriced", "report.wording.unpriced"),
+    ("report.computed.unpriced", "report.wording.conditions", "unpriced_work"),
 )
 
 

@@ -10,7 +10,7 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.warning_kinds import AT_EDGE, Warned, about, with_plain_texts
 from fedsim.report.computed.choice import Candidate, Choice, Criterion, edges, values_text
-from fedsim.report.wording.unpriced import unpriced_work
+from fedsim.report.wording.conditions import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, configuration_differences
 from fedsim.runs.grouping.labels import is_within

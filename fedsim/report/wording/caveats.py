@@ -15,8 +15,8 @@ from fedsim.report.computed.findings import data_findings
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.computed.run_metrics import late_rows, reversed_metrics
 from fedsim.report.computed.targets import Target, first_reaching
+from fedsim.report.wording.conditions import unpriced_work
 from fedsim.report.wording.data_use import data_use_warnings
-from fedsim.report.wording.unpriced import unpriced_work
 from fedsim.runs import Run
 from fedsim.runs.grouping.corrections import began_in, correction_warnings
 from fedsim.runs.grouping.folds import fold_of
