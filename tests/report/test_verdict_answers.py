@@ -78,6 +78,12 @@ def test_several_cases_give_ranges_and_where_the_baseline_is_beaten():
     assert "best accuracy" not in verdict(WON, WON)
 
 
+def test_the_range_of_gaps_is_ordered_by_number_and_not_as_text():
+    cases = [{"FedAvg": runs(factor * np.array([4, 5, 6, 7, 8])), "Ours": runs([4, 5, 6, 7, 8])} for factor in (3, 12)]
+    for order in (cases, cases[::-1]):
+        assert "FedAvg, needs between 3.00 and 12.0 times as long" in verdict(*order)
+
+
 def test_equal_methods_have_no_lead_and_no_runner_up():
     for text in (verdict(EQUAL), verdict(EQUAL, EQUAL), verdict(*[EQUAL | {"Third": runs(SLOW)}] * 2)):
         assert re.search("FedAvg and Ours have the same .* Ours has significantly the best accuracy", text)

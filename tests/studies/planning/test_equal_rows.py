@@ -82,6 +82,16 @@ def test_varied_values_are_named_if_they_are_equal_for_all_methods():
     assert not equal(methods | {"B": PROX}, vary=vary)
 
 
+def test_rows_that_differ_only_in_the_path_of_their_data_are_not_equal(tmp_path):
+    north, south = paths = [str(tmp_path / f"{name}.csv") for name in ("north", "south")]
+    for shift, path in enumerate(paths):
+        Path(path).write_text("x,y\n" + "".join(f"{(row * 7 + shift) % 11},{row % 2}\n" for row in range(40)))
+    settings = {"data": "table", "model": "mlp", "partition": "iid", "clients": 2, "cohort": 2}
+    methods = {"A": {"data.path": north}, "B": {"data.path": south}, "C": {"data.path": north}}
+    assert equal(methods, settings=settings) == ["A and C have"]
+    assert not equal({"A": {}}, settings=settings, vary={"data.path": paths})
+
+
 def test_the_terminal_and_the_report_have_both_warnings(tmp_path, capsys, caplog):
     methods = {"A": {"strategy": "fedavgm"}, "B": {"like": "A", "server": "plain"}}
     fedsim.compare(SMALL | {"methods": methods}, out=tmp_path, jobs=1)
