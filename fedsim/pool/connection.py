@@ -59,6 +59,14 @@ KEEP_DEAD_NODE = {"RAY_health_check_failure_threshold": "1000000000"}
 """The environment variable that keeps the head of a private Ray from declaring its only node dead, which would end this
 process (see :mod:`fedsim.pool.raylet`)."""
 
+NOTICE_SILENT_NODES = {"RAY_grpc_client_keepalive_time_ms": "61000", "RAY_grpc_client_keepalive_timeout_ms": "30000"}
+"""The environment variables that end a call to a silent node after 91 s instead of 420 s. Even after Ray has declared
+the node dead, its tasks only fail with their calls. Nodes accept one ping a minute, and also answer while busy."""
+
+KEEP_PRIORITY = {"RAY_worker_niceness": "0"}
+"""The environment variable that gives workers the priority of this process. With Ray's lower one, they get almost no
+time on a busy machine."""
+
 _CONSTANTS = "ray._private.ray_constants"
 
 _has_imported_ray = False
@@ -137,6 +145,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
                 )
             folder = stack.enter_context(private_folder()) + RAY_FOLDER
             stack.enter_context(token_required())
+            stack.enter_context(_ray_defaults(KEEP_PRIORITY))
             stack.enter_context(without_dashboard())
             stack.enter_context(_limited_object_store())
             # Under `uv run`, Ray would upload the whole project for workers that are on this machine.
@@ -147,6 +156,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             settings["address"] = find_head(address)
             _check_is_node(address, settings["address"])
             stack.enter_context(_ray_environment(CONTINUE_WITHOUT_HEAD))
+            stack.enter_context(_ray_defaults(NOTICE_SILENT_NODES))
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
             # The default action would leave the processes and the folder of a private Ray behind.
             stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, _interrupt))
@@ -373,6 +383,11 @@ def _ray_environment(values: Mapping[str, str]) -> Iterator[None]:
             else:
                 os.environ[name] = value
         read_again()
+
+
+def _ray_defaults(values: Mapping[str, str]) -> contextlib.AbstractContextManager[None]:
+    """Return :func:`_ray_environment` for those variables that the user has not set."""
+    return _ray_environment({name: value for name, value in values.items() if name not in os.environ})
 
 
 def find_head(address: str) -> str:
