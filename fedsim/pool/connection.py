@@ -69,6 +69,9 @@ time on a busy machine."""
 
 _CONSTANTS = "ray._private.ray_constants"
 
+_signals: list[int] = []
+"""The signals that :func:`_interrupt` has handled since :func:`keeping_signal` began."""
+
 _has_imported_ray = False
 """Whether :func:`import_ray` was the first to import the package."""
 
@@ -205,7 +208,20 @@ def _keeping_sigterm() -> Iterator[None]:
 
 
 def _interrupt(number: int, _: object) -> None:
+    _signals.append(number)
     raise Interrupted("interrupted", number)
+
+
+@contextlib.contextmanager
+def keeping_signal() -> Iterator[None]:
+    """Context for a wait of Ray, which would turn the interruption by SIGTERM into one by Ctrl-C."""
+    _signals.clear()
+    try:
+        yield
+    except KeyboardInterrupt:
+        if _signals:
+            raise Interrupted("interrupted", _signals.pop()) from None
+        raise
 
 
 def _check_is_node(address: str, head: str) -> None:

@@ -22,7 +22,7 @@ from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.process.settings import process_settings
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import Pool
-from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, own_node
+from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, keeping_signal, own_node
 from fedsim.pool.nodes import NodeWait, can_run
 from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with, trials_of
 from fedsim.pool.raylet import RayletWatch
@@ -195,7 +195,8 @@ class Actors:
         began = time.perf_counter()
         self.raylet.check()
         try:
-            arrived, _ = self.ray.wait(awaited, num_returns=count, timeout=seconds)
+            with keeping_signal():
+                arrived, _ = self.ray.wait(awaited, num_returns=count, timeout=seconds)
         finally:
             self.raylet.check()  # if it has exited meanwhile, that is the cause of any error
         if len(starting) == len(self.handles):

@@ -1,4 +1,4 @@
-"""If Ray itself exits, the run saves itself and says how to go on."""
+"""If Ray itself exits, the run saves itself and says how to go on. If the run is terminated, its Ray exits."""
 
 from __future__ import annotations
 
@@ -168,3 +168,30 @@ def test_a_run_whose_shell_has_exited_is_saved(first: str, tmp_path: Path) -> No
         pytest.skip("process 1 does not adopt processes here")
     assert list(tmp_path.glob("run/checkpoint/checkpoint-*"))
     assert "and saved; continue with" in output
+
+
+TERMINATED = """
+import signal, time, psutil, pytest, fedsim
+from fedsim.core.errors import Interrupted
+from fedsim.pool.ray import RayPool
+from fedsim.strategies.fedavg import FedAvg
+
+DRIVER = os.getpid()
+
+class Terminating(fedsim.LocalSGD):
+    def begin(self, ctx):
+        if os.getpid() != DRIVER:
+            os.kill(DRIVER, signal.SIGTERM)
+            time.sleep(600)
+
+with pytest.raises(Interrupted, match="^interrupted at .* time; without out=, nothing is saved$") as caught:
+    fedsim.simulate(FedAvg(Terminating()), fedsim.Quadratic(), pool=RayPool(1), clients=2, cohort=2)
+assert caught.value.signal == signal.SIGTERM
+others = [each for each in psutil.process_iter() if each.pid not in (1, DRIVER)]
+assert not psutil.wait_procs(others, timeout=60)[1]
+"""
+
+
+@pytest.mark.xdist_group("ray")
+def test_sigterm_interrupts_a_run_without_a_folder_and_ends_its_ray(tmp_path: Path) -> None:
+    in_namespaces(TERMINATED, tmp_path)
