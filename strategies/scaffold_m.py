@@ -111,7 +111,9 @@ class ScaffoldMomentum(Scaffold):
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
         """Send beta c + (1 - beta) g^t."""
-        return {"correction": (self.beta * self.control + (1 - self.beta) * self.momentum).to(fed.layout.dtype)}
+        correction = self.beta * self.control
+        correction += (1 - self.beta) * self.momentum  # in place, which spares each task a new vector
+        return {"correction": correction.to(fed.layout.dtype)}
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set g^{t+1}, and continue as SCAFFOLD."""

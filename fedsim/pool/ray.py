@@ -164,7 +164,7 @@ class RayPool(Pool):
             raise
         self._queue = TaskQueue(self.group, self._inline._fedsim_stacks)
         self._calls = TrainingCalls(actors, self._queue, self._count_restart)
-        self._evaluation = SharedEvaluation(actors)
+        self._evaluation = SharedEvaluation(actors, self._calls.memory.release)
 
     def _count_restart(self) -> None:
         self.restarts += 1

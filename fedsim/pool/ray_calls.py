@@ -1,7 +1,8 @@
 """The calls by which a Ray pool sends groups of tasks to its workers, and gets their results.
 
 Groups and results are packed into **parts**, a list of byte arrays. A worker on the driver's machine exchanges parts
-with the driver through a **region**, a piece of shared memory (:mod:`fedsim.pool.transport`).
+with the driver through a **region**, a piece of shared memory (:mod:`fedsim.pool.transport`). A large model or
+message has a region of its own, which all these workers read (:mod:`fedsim.pool.ray_downloads`).
 
 Workers keep no state from one group to the next. If a worker process dies, a new process is started, and the groups of
 the dead one are trained again.
@@ -18,7 +19,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from fedsim.core.errors import SimulationError, error_text, warn_once
 from fedsim.pool.ray_actors import Actors, WorkerHandle
+from fedsim.pool.ray_downloads import SharedDownloads, downloaded_tensors
 from fedsim.pool.ray_queue import GROUPS_PER_WORKER, TaskGroup, TaskQueue
+from fedsim.pool.recycling import RecycledMemory
 from fedsim.pool.transport import STORED_BYTES, new_region, pack, unpack
 from fedsim.training import TaskResult, out_of_memory_message
 
@@ -45,6 +48,9 @@ class TrainingCalls:
         """The total time for which workers have trained."""
         self._stored = WeakIdKeyDictionary()
         """References to the large tensors that are stored in Ray. An entry disappears when its tensor is deleted."""
+        self._downloads = SharedDownloads()
+        self.memory = RecycledMemory()
+        """The memory into which results are received."""
 
     def send_groups(self) -> None:
         """Send groups from the queue to the workers with the smallest load."""
@@ -70,15 +76,17 @@ class TrainingCalls:
         if worker.shares_memory:
             group.region = worker.regions.pop() if worker.regions else new_region()
         if group.region is not None:
+            in_use = [download for other in self.sent.values() for download in other.downloads]
+            tensors, group.downloads = self._downloads.share(group.tasks, in_use)
             try:
-                places = group.region.write(pack(group.tasks))
+                places = group.region.write(pack(group.tasks, tensors))
             except OSError:  # no memory left
                 group.region = None
             else:
-                return worker.actor.train_in_region.remote(group.region.address, places)
+                separate = [(each.region.address, each.places) for each in group.downloads]
+                return worker.actor.train_in_region.remote(group.region.address, places, *separate)
         self._actors.raylet.check()
-        tensors = [tensor for task in group.tasks for tensor in (task.start, *task.message.values())]
-        large = list({id(tensor): tensor for tensor in tensors if tensor.nbytes >= STORED_BYTES}.values())
+        large = downloaded_tensors(group.tasks, STORED_BYTES)
         return worker.actor.train.remote(pack(group.tasks, large), *map(self._store, large))
 
     def _store(self, tensor: Tensor) -> Any:
@@ -88,9 +96,11 @@ class TrainingCalls:
         return self._stored[tensor]
 
     def clear(self) -> None:
-        """Drop all groups that have been sent, and the tensors that Ray stores for them."""
+        """Drop all groups that have been sent, and the memory that is kept for them and their results."""
         self.sent.clear()
         self._stored.clear()
+        self._downloads = SharedDownloads()
+        self.memory.release()
 
     def receive(self, reference: Any) -> dict[int, TaskResult]:
         """Return the results of a call that has ended, by task id. If they were lost, the group is trained again."""
@@ -113,7 +123,7 @@ class TrainingCalls:
             if isinstance(answer[0], tuple):  # places in the region; otherwise `answer` has the results themselves
                 answer = group.region.read(answer)
             worker.regions.append(group.region)
-        results, seconds = unpack(answer)
+        results, seconds = unpack(answer, allocate=self.memory.take)
         for text in results[0].logged:
             warn_once(text)
         del self.sent[reference]

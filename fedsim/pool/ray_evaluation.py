@@ -19,10 +19,15 @@ SHORT_EVALUATION_SECONDS = 0.05
 
 
 class SharedEvaluation:
-    """The evaluations of one run, whose workers are ``actors``."""
+    """The evaluations of one run.
 
-    def __init__(self, actors: Actors) -> None:
-        self._actors = actors
+    Args:
+        actors: the workers.
+        make_room: frees memory before a long evaluation by the driver.
+    """
+
+    def __init__(self, actors: Actors, make_room: Callable[[], None] = lambda: None) -> None:
+        self._actors, self._make_room = actors, make_room
         self.delay = 0.0
         """The seconds for which evaluations have waited for workers that were still training."""
         self._seconds = 0.0
@@ -49,6 +54,8 @@ class SharedEvaluation:
                 if all(each is not None for each in shares):
                     return shares
                 self._seconds = -math.inf
+        if not 0 < self._seconds < SHORT_EVALUATION_SECONDS:
+            self._make_room()
         started = time.perf_counter()
         share = in_driver()
         if self._seconds >= 0:

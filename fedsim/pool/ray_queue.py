@@ -18,6 +18,7 @@ from fedsim.training import TaskInput
 
 if TYPE_CHECKING:
     from fedsim.pool.ray_actors import WorkerHandle
+    from fedsim.pool.ray_downloads import Download
     from fedsim.pool.transport import Region
 
 GROUPS_PER_WORKER = 2
@@ -47,6 +48,8 @@ class TaskGroup:
     region: Region | None = None
     """The region with the tasks, and later with their results; None if both are sent through Ray."""
     failures: int = 0
+    downloads: Sequence[Download] = ()
+    """The shared tensors that the worker reads, which are not in :attr:`region`."""
 
     @property
     def load(self) -> int:

@@ -160,17 +160,28 @@ class Worker:
             result = evaluator_of(self._problem).measure_share(unpack(model), share, shares)
         return pack((result, time.perf_counter() - started))
 
-    def train_in_region(self, region_address: RegionAddress, places: Places) -> Places | Parts:
+    def train_in_region(
+        self, region_address: RegionAddress, places: Places, *separate: tuple[RegionAddress, Places]
+    ) -> Places | Parts:
         """Train a group of tasks that is in a region, and write the result of :meth:`train` to the same region.
+
+        Args:
+            region_address: the region.
+            places: where the group is in it.
+            separate: the same for each tensor that was left out of the group. Other workers read these, too.
 
         Returns:
             The places of the result in the region; or the result itself if there is no memory to enlarge the region.
         """
-        if region_address not in self._regions:
-            self._regions[region_address] = Region(region_address)
-        region = self._regions[region_address]
-        results = self.train(region.read(places))
+        region = self._region(region_address, only_reads=False)
+        tensors = [self._region(address, only_reads=True).read(where) for address, where in separate]
+        results = self.train(region.read(places), *tensors)
         try:
             return region.write(results)
         except OSError:
             return results
+
+    def _region(self, address: RegionAddress, only_reads: bool) -> Region:
+        if address not in self._regions:
+            self._regions[address] = Region(address, only_reads)
+        return self._regions[address]

@@ -159,7 +159,7 @@ class Lifecycle:
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
         self._handover = Handover(self._large_bytes)
-        self._gaps = HeapGaps(self._large_bytes)
+        self._gaps = HeapGaps(self._large_bytes, is_driver=True)
         self.sums: dict[str, RunningSum] | None = None
         """The running sums of the updates that wait at the server, by name of the tensor; None if the run has none."""
 

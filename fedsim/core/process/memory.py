@@ -31,6 +31,9 @@ TASKS_BETWEEN_RETURNS, TOLERATED_GROWTH = 8, 2**27
 """:class:`HeapGaps` waits for this many tasks, and until the process has grown by this many bytes. A return also takes
 the pages that the next task needs again, and requesting them costs as much as several passes over the model."""
 
+DRIVER_VECTORS = 3
+"""A driver may grow by this many vectors more, because all workers wait while it requests pages again."""
+
 DEFAULT_MMAP_MAX = 65536
 """The C library's default for the number of blocks that it keeps outside the heap."""
 
@@ -87,9 +90,14 @@ class HeapGaps:
 
     Args:
         vector_bytes: size of the model in memory. Nothing is returned for a small model.
+        is_driver: whether the process receives its results from workers, and so keeps more memory.
     """
 
-    def __init__(self, vector_bytes: int) -> None:
+    def __init__(self, vector_bytes: int, is_driver: bool = False) -> None:
+        self._is_driver = is_driver
+        self._tolerated = TOLERATED_GROWTH
+        if is_driver:
+            self._tolerated += DRIVER_VECTORS * vector_bytes
         self._is_active = vector_bytes >= LARGE_MODEL and _heap_function("malloc_trim") is not None
         self._tasks = 0
         self._resident = _resident_bytes() if self._is_active else 0
@@ -99,9 +107,13 @@ class HeapGaps:
         if not self._is_active:
             return
         self._tasks += count
-        if self._tasks > TASKS_BETWEEN_RETURNS and _resident_bytes() > self._resident + TOLERATED_GROWTH:
+        if self._tasks > TASKS_BETWEEN_RETURNS and _resident_bytes() > self._resident + self._tolerated:
             ctypes.CDLL(None).malloc_trim(0)
-            self._tasks, self._resident = 0, _resident_bytes()
+            self._tasks = 0
+            if self._is_driver:  # its memory rises and falls in each round, and soon needs the highest level again
+                self._resident = max(self._resident, _resident_bytes())
+            else:
+                self._resident = _resident_bytes()
 
 
 def _resident_bytes() -> int:
