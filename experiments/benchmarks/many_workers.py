@@ -1,14 +1,18 @@
 """Measures how many of 16 Ray workers a run keeps busy, how much training it discards, and the driver's time per task.
 
 A local step sleeps instead of computing, so that two cores can hold all workers.
-``python -m experiments.benchmarks.many_workers`` makes the measurements, and prints them as JSON.
+``python -m experiments.benchmarks.many_workers`` measures the busy workers, and prints them as JSON. With a method and
+a number of parameters as arguments, it measures the driver.
 """
 
 from __future__ import annotations
 
 import heapq
 import json
+import statistics
+import sys
 import time
+import timeit
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -24,9 +28,11 @@ from fedsim.devices.compute import LognormalCompute
 from fedsim.pool.connection import connect, import_ray
 from fedsim.pool.ray import RayPool
 from fedsim.strategies.afa import AfaCd
+from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedcompass import FedCompass
+from fedsim.strategies.scaffold_m import ScaffoldMomentum
 
 WORKERS, CLIENTS, UPDATES, STEP_SECONDS = 16, 100, 2560, 0.02
 
@@ -41,8 +47,16 @@ CASES: dict[str, tuple[Callable[[], fedsim.Strategy], int]] = {
 }
 """The strategy and the cohort of each row."""
 
+METHODS: dict[str, Callable[[fedsim.LocalSGD], fedsim.Strategy]] = {
+    "FedAvg": FedAvg,
+    "FedBuff": FedBuff,
+    "SCAFFOLD-M": ScaffoldMomentum,
+    "FedADMM": FedADMM,
+}
 SIZES = {"ResNet-20": 270_000, "ResNet-18": 11_200_000}
-"""Numbers of parameters for which the driver's time is measured."""
+"""The methods and the numbers of parameters for which the driver's time is measured."""
+
+DRIVER_CLIENTS, DRIVER_COHORT, DRIVER_UPDATES = 20, 10, 300
 
 
 class Sleeping(Distances):
@@ -94,10 +108,12 @@ def greedy_seconds(tasks: list[Any], workers: int) -> float:
     return now
 
 
-def simulate(strategy: fedsim.Strategy, size: int, pool: RayPool, updates: int, cohort: int) -> fedsim.Run:
+def simulate(
+    strategy: fedsim.Strategy, size: int, pool: RayPool, updates: int, cohort: int, clients: int = CLIENTS
+) -> fedsim.Run:
     """Run a strategy with log-normal speeds."""
     system, stop = fedsim.System(compute=LognormalCompute()), fedsim.Stop(rounds=None, updates=updates)
-    return fedsim.simulate(strategy, Sleeping(size), system, pool, stop, clients=CLIENTS, cohort=cohort, progress=False)
+    return fedsim.simulate(strategy, Sleeping(size), system, pool, stop, clients=clients, cohort=cohort, progress=False)
 
 
 def measure_case(name: str) -> dict[str, float]:
@@ -110,16 +126,32 @@ def measure_case(name: str) -> dict[str, float]:
     return {"busy": work / pool.wall, "possible": work / greedy_seconds(used, WORKERS), "lost": 1 - steps / pool.steps}
 
 
-def driver_seconds(size: int) -> float:
-    """Return the driver's processor time per task of FedBuff, with two workers and one step per task."""
-    pool, updates = TimedPool(2), 200
-    simulate(FedBuff(LOCAL.replace(steps=1), buffer_size=10), size, pool, updates, cohort=10)
-    return pool.cpu / updates
+def driver_seconds(size: int, method: str = "FedBuff") -> float:
+    """Return the driver's processor time per task, with one worker and one step per task."""
+    pool, strategy = TimedPool(1), METHODS[method](LOCAL.replace(steps=1))
+    simulate(strategy, size, pool, DRIVER_UPDATES, DRIVER_COHORT, DRIVER_CLIENTS)
+    return pool.cpu / DRIVER_UPDATES
+
+
+def pass_seconds(size: int) -> float:
+    """Return the median duration of ``x += y`` for vectors of this size."""
+    x, y = torch.ones(size), torch.ones(size)
+    return statistics.median(timeit.repeat(lambda: x.add_(y), number=1, repeat=101))
+
+
+def driver_table() -> str:
+    """Measure the driver in a new process for each method and size, and return the table."""
+    rows = []
+    for model, size in SIZES.items():
+        for method in METHODS:
+            seconds, one_pass = in_new_process(__name__, method, size)
+            rows.append([model, method, f"{1000 * seconds:.1f}", f"{seconds / one_pass:.0f}", f"{1 / seconds:.0f}"])
+    return markdown(["size of the model", "method", "driver, CPU ms / task", "passes", "workers, computed"], rows)
 
 
 def measure_many_workers(report: Report) -> None:
     """Make the measurements in a new process, and add them to the report."""
-    cases, driver = in_new_process(__name__)
+    cases = in_new_process(__name__)
     shares = {name: each["busy"] / each["possible"] for name, each in cases.items()}
     rows = [
         [name, f"{each['busy']:.1f}", f"{each['possible']:.1f}", f"{shares[name]:.0%}", f"{each['lost']:.1%}"]
@@ -129,10 +161,8 @@ def measure_many_workers(report: Report) -> None:
         f"## Many workers: {WORKERS} Ray workers, {CLIENTS} clients, {UPDATES:,} updates",
         markdown(["", "busy workers", "possible", "share of the possible", "discarded training"], rows),
         "Steps sleep, so this measures scheduling alone: not memory traffic, shared caches, a network or GPUs.",
-        markdown(
-            ["size of the model", "driver, CPU ms / task", "down and up, MB / task"],
-            [[name, f"{1000 * driver[name]:.1f}", f"{8 * size / 1e6:.1f}"] for name, size in SIZES.items()],
-        ),
+        driver_table(),
+        "The workers that tasks of one second keep busy are computed: one second divided by the driver's time.",
     )
     report.results["workers busy"] = 100 * min(shares.values())
     report.results["workers used"] = 100 * (1 - max(each["lost"] for each in cases.values()))
@@ -140,6 +170,9 @@ def measure_many_workers(report: Report) -> None:
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    with connect(import_ray(), None, WORKERS):
-        found = {name: measure_case(name) for name in CASES}
-        print(json.dumps([found, {name: driver_seconds(size) for name, size in SIZES.items()}]))
+    if len(sys.argv) > 1:
+        parameters = int(sys.argv[2])
+        print(json.dumps([driver_seconds(parameters, sys.argv[1]), pass_seconds(parameters)]))
+    else:
+        with connect(import_ray(), None, WORKERS):
+            print(json.dumps({name: measure_case(name) for name in CASES}))
