@@ -10,7 +10,6 @@ import contextlib
 import logging
 import os
 import secrets
-import signal
 import socket
 import sys
 import tempfile
@@ -24,9 +23,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from fedsim.core.errors import ConfigError, Interrupted, PoolLostError, error_text, warn_once
+from fedsim.core.errors import ConfigError, PoolLostError, error_text, warn_once
 from fedsim.core.process import cores, usable_memory
-from fedsim.core.process.signals import submitit_handles_sigterm
+from fedsim.pool import sigterm
 from fedsim.pool.job import job_address
 
 CONNECT_SECONDS = 5.0
@@ -68,9 +67,6 @@ KEEP_PRIORITY = {"RAY_worker_niceness": "0"}
 time on a busy machine."""
 
 _CONSTANTS = "ray._private.ray_constants"
-
-_signals: list[int] = []
-"""The signals that :func:`_interrupt` has handled since :func:`keeping_signal` began."""
 
 _has_imported_ray = False
 """Whether :func:`import_ray` was the first to import the package."""
@@ -160,10 +156,8 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             _check_is_node(address, settings["address"])
             stack.enter_context(_ray_environment(CONTINUE_WITHOUT_HEAD))
             stack.enter_context(_ray_defaults(NOTICE_SILENT_NODES))
-        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and threading.current_thread() is threading.main_thread():
-            # The default action would leave the processes and the folder of a private Ray behind.
-            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, _interrupt))
-        stack.callback(_keeping_sigterm()(ray.shutdown))
+        stack.enter_context(sigterm.interrupting())
+        stack.callback(sigterm.keeping_handler()(ray.shutdown))
         if address is not None:
             stack.callback(_forget_silent_head, settings["address"])
         job = ray.job_config.JobConfig()
@@ -171,7 +165,12 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         # They do not if the job seems to have a working folder of its own.
         job._runtime_env_has_working_dir = lambda: True
         try:
-            with _keeping_sigterm(), _replaced("ray._private.worker", "print_to_stdstream", _print_output):
+            with ExitStack() as start:
+                start.enter_context(sigterm.keeping_handler())
+                start.enter_context(_replaced("ray._private.worker", "print_to_stdstream", _print_output))
+                if address is None:
+                    start.enter_context(_replaced("ray._private.utils", "set_sigterm_handler", lambda _: None))
+                    start.enter_context(sigterm.postponed())
                 ray.init(**settings, job_config=job)
         except Exception as error:  # all exceptions, because Ray also raises the class Exception itself
             what = "no Ray can be started here" if address is None else f"no Ray can be joined at address={address}"
@@ -188,40 +187,6 @@ def _print_output(batch: Mapping[str, Any], **_: object) -> None:
     if str(batch["pid"]).isdigit():  # its own processes have names
         stream = sys.stderr if batch["is_err"] else sys.stdout
         print("\n".join(batch["lines"]) + "\n", end="", file=stream, flush=True)
-
-
-@contextlib.contextmanager
-def _keeping_sigterm() -> Iterator[None]:
-    """Context for the start and the end of Ray, which replace the handler of SIGTERM. Ray's prints a stack dump.
-
-    A job of submitit must survive the SIGTERM of a preemption. Slurm also signals Ray's processes, which inherit that
-    the signal is blocked.
-    """
-    handler = signal.getsignal(signal.SIGTERM)
-    with ExitStack() as stack:
-        if handler is not None and threading.current_thread() is threading.main_thread():
-            if submitit_handles_sigterm():
-                mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-                stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-            stack.callback(signal.signal, signal.SIGTERM, handler)
-        yield
-
-
-def _interrupt(number: int, _: object) -> None:
-    _signals.append(number)
-    raise Interrupted("interrupted", number)
-
-
-@contextlib.contextmanager
-def keeping_signal() -> Iterator[None]:
-    """Context for a wait of Ray, which would turn the interruption by SIGTERM into one by Ctrl-C."""
-    _signals.clear()
-    try:
-        yield
-    except KeyboardInterrupt:
-        if _signals:
-            raise Interrupted("interrupted", _signals.pop()) from None
-        raise
 
 
 def _check_is_node(address: str, head: str) -> None:

@@ -11,6 +11,7 @@ NAMES = {
         "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
     ),
     "ray._private.services": "canonicalize_bootstrap_address find_gcs_addresses",
+    "ray._private.utils": "set_sigterm_handler",
     "ray._private.worker": "global_worker print_to_stdstream",
     "ray._raylet": "AuthenticationMode AuthenticationTokenLoader Config get_authentication_mode",
     "ray.cloudpickle": "CloudPickler list_registry_pickle_by_value register_pickle_by_value unregister_pickle_by_value",

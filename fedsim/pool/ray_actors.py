@@ -22,10 +22,11 @@ from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.process.settings import process_settings
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import Pool
-from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, keeping_signal, own_node
+from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, own_node
 from fedsim.pool.nodes import NodeWait, can_run
 from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with, trials_of
 from fedsim.pool.raylet import RayletWatch
+from fedsim.pool.sigterm import keeping_signal
 from fedsim.pool.transport import STORED_BYTES, Region, new_region, pack, pack_with_code, user_modules
 from fedsim.pool.user_modules import ModuleWantedError, pack_module
 from fedsim.problems import Problem

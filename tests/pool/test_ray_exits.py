@@ -171,7 +171,7 @@ def test_a_run_whose_shell_has_exited_is_saved(first: str, tmp_path: Path) -> No
 
 
 TERMINATED = """
-import signal, time, psutil, pytest, fedsim
+import signal, threading, time, psutil, pytest, fedsim
 from fedsim.core.errors import Interrupted
 from fedsim.pool.ray import RayPool
 from fedsim.strategies.fedavg import FedAvg
@@ -184,14 +184,23 @@ class Terminating(fedsim.LocalSGD):
             os.kill(DRIVER, signal.SIGTERM)
             time.sleep(600)
 
-with pytest.raises(Interrupted, match="^interrupted at .* time; without out=, nothing is saved$") as caught:
+def terminate_at_the_start():
+    while not any(each.name() == "raylet" for each in psutil.Process().children()):
+        time.sleep(0.01)
+    os.kill(DRIVER, signal.SIGTERM)
+
+if {at_start}:
+    threading.Thread(target=terminate_at_the_start).start()
+with pytest.raises(Interrupted, match={text!r}) as caught:
     fedsim.simulate(FedAvg(Terminating()), fedsim.Quadratic(), pool=RayPool(1), clients=2, cohort=2)
 assert caught.value.signal == signal.SIGTERM
 others = [each for each in psutil.process_iter() if each.pid not in (1, DRIVER)]
-assert not psutil.wait_procs(others, timeout=60)[1]
+assert not psutil.wait_procs(others, timeout=30)[1]  # an agent that is left behind stays for a minute
 """
 
 
 @pytest.mark.xdist_group("ray")
-def test_sigterm_interrupts_a_run_without_a_folder_and_ends_its_ray(tmp_path: Path) -> None:
-    in_namespaces(TERMINATED, tmp_path)
+@pytest.mark.parametrize("at_start", [False, True])
+def test_sigterm_interrupts_a_run_without_a_folder_and_ends_its_ray(at_start: bool, tmp_path: Path) -> None:
+    text = "^interrupted$" if at_start else "^interrupted at .* time; without out=, nothing is saved$"
+    in_namespaces(TERMINATED.format(at_start=at_start, text=text), tmp_path)
