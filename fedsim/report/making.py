@@ -170,11 +170,11 @@ def _report_of_groups(
             note(line)
     comparison = compare(groups, targets, {} if baseline is None else find_baselines(complete, baseline, note))
     remarks = late_round_notes({"": comparison})
-    report = Report(comparison, lines, notes, extra_tables, failed, rank_by=rank_by, caveats=caveats, remarks=remarks)
+    report = Report(comparison, (), notes, extra_tables, failed, rank_by=rank_by, caveats=caveats, remarks=remarks)
     for line in (*divergence_warnings(comparison), *spacing_warnings(comparison, report.measure)):
         note(line)
     prefer_evaluated(groups, note, first.metric)  # names the groups that the figure lacks
-    return report
+    return replace(report, warnings=lines)
 
 
 def _levels(target: float | Sequence[float] | None) -> Sequence[float]:

@@ -78,6 +78,20 @@ def test_the_texts_of_a_report_are_plain_but_keep_their_kinds(scenarios):
         assert "such warnings" not in replace(each, warnings=each.warnings[:1]).text("markdown")
 
 
+@pytest.mark.parametrize("scenarios", [[""], ["IID", "Skewed"]])
+def test_a_warning_with_a_topic_hides_no_later_one(scenarios):
+    groups = {
+        "A": [made_up_run(accuracy=[0.1, 0.1], loss=[1.0, 1e9], manifest={"versions": {"torch": "1"}})],
+        "B": [made_up_run(accuracy=[0.1, 0.5], loss=[1.0, 0.5], manifest={"versions": {"torch": "2"}})],
+    }
+    received = []
+    report = report_of_cases([Case(each, groups=groups) for each in scenarios], received.append)
+    assert "torch" in received[0]
+    assert report.warnings == received
+    assert "group A: diverged" in report.warnings[-1]
+    assert "group A: diverged" in report.text("markdown")
+
+
 def test_a_function_of_the_user_gets_plain_texts(tmp_path):
     for seed in (0, 1):
         write_run(tmp_path / str(seed), seed=seed, manifest={"versions": {"torch": str(seed)}})
