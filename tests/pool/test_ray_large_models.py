@@ -5,10 +5,10 @@ import os
 import signal
 
 import numpy as np
-import psutil
 import pytest
 import torch
 from support import checked, task_input
+from support.clusters import kill_workers
 
 import fedsim
 from fedsim.core.errors import Interrupted
@@ -193,10 +193,7 @@ def test_a_run_with_a_killed_worker_and_a_resume_has_the_inline_bits(method, tmp
 
     def disturb(fed):
         if fed.round == 3 and not killed:
-            children = psutil.Process().children(recursive=True)
-            killed.extend(each for each in children if each.name().startswith("ray::Worker"))
-            for each in killed:
-                each.kill()
+            killed.extend(kill_workers(pool))
         if fed.round == 6:
             os.kill(os.getpid(), signal.SIGINT)
 

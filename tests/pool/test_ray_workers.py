@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Any
 
-import psutil
 import pytest
 import ray
 import torch
 from support import checked, task_input, wait_until
+from support.clusters import kill_workers
 
 import fedsim
 from fedsim.devices import Faults
@@ -104,9 +102,7 @@ def test_a_killed_worker_costs_repeated_tasks_only(caplog: pytest.LogCaptureFixt
     def kill_one(fed: fedsim.Federation) -> None:
         if fed.round == 2 and not killed:
             assert pool._fedsim_worker_times().start_delay > 0
-            workers = [each for each in psutil.Process().children(recursive=True) if "ray::Worker" in each.name()]
-            killed.append(max(workers, key=lambda each: each.pid).pid)
-            os.kill(killed[0], signal.SIGKILL)
+            killed.extend(kill_workers(pool))
 
     with caplog.at_level("WARNING", "fedsim"):
         assert run(pool, kill_one) == run(InlinePool())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -138,3 +139,16 @@ def submit(command: str) -> str:
     status, output = shell(f"ray job submit --address http://127.0.0.1:8265 --working-dir work -- {command}")
     assert status == 0, output
     return output
+
+
+def kill_workers(pool) -> list[int]:
+    """Kill the workers of an open Ray pool, and return their process ids.
+
+    The workers are asked for their ids. A search by process title does not always find those of a shared cluster.
+    """
+    import ray
+
+    ids = ray.get([each.actor.__ray_call__.remote(lambda worker: os.getpid()) for each in pool._handles])
+    for each in ids:
+        os.kill(each, signal.SIGKILL)
+    return ids
