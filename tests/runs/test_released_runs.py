@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import shutil
 import tarfile
@@ -127,6 +128,8 @@ def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Pat
             # Since 0.9.0, a new run computes this model's BatchNorm without autograd. A resumed one keeps its bits.
             has_other_sums = name == "narrow" and release_number(release.name) < (0, 9)
             has_other_sums |= name in ("python_lstm", "python_gru") and release.name == "0.11.0"  # it flushed more
+            # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
+            has_other_sums |= name == "dadao" and "OPENBLAS_CORETYPE" in os.environ
             assert_ends_as_in_its_release(uninterrupted, complete, has_other_sums)
         assert_same_results(resumed, uninterrupted)
         assert resumed.summary["metrics"] == pytest.approx(metrics, rel=1e-3)
