@@ -13,6 +13,7 @@ Run a configuration on Flower. Without --local this writes a folder with everyth
 prints the commands to paste into shells: superlink, supernodes, run. With --local N it runs these commands on this
 machine, with N supernodes, and stops them at the end of the run. The folder of a run or study gives its settings,
 which key=value can change. If --folder has a federation already, the run is added to it.
+`fedsim list all` shows the keys deployment.*, which only deployments read.
 """
 
 EPILOG = """\

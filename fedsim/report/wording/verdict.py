@@ -145,7 +145,7 @@ class _Sentences:
         if close := [label for label in ranking.tied if label not in ranking.untested]:
             return f"{text}, but {whose} lead over {named_or_counted(close)} is not significant"
         if len(ranking.first) > len(ranking.best):
-            return f"{text}, but not significantly ahead of all others"
+            return f"{text}, but not all of {whose} leads are significant"
         return text
 
     def test(self) -> str:
