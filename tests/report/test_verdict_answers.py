@@ -155,6 +155,11 @@ def test_a_leader_that_has_diverged_is_named_so_at_once_and_gets_no_advice_on_se
     assert "new study" not in text
 
 
+def test_equal_leaders_with_a_distant_but_not_significant_rival_get_a_whole_sentence():
+    text = verdict({"A": runs([40, 6, 90]), "B": runs([5, 6, 7]), "C": runs([5, 6, 7])})
+    assert re.match("No winner is established: B and C have the same .*, but are not significantly ahead of all", text)
+
+
 def test_the_legend_says_when_a_ratio_lacks_the_seeds_with_which_both_miss():
     both, either = ({"A": runs([40, 999, 90]), "B": runs(times)} for times in ([30, 999, 50], [999, 30, 50]))
     assert ["both methods miss" in report(each).overview.heading for each in (both, either)] == [True, False]

@@ -136,16 +136,16 @@ class _Sentences:
             if without_references(self.comparison.groups).keys() - set(ranking.order):
                 of_all += " ranked"
             return f"{best} is significantly {of_all} methods in {criterion}: {mean} ({seeds})"
-        ahead, whose = f"{best} is ahead in", "its"
+        ahead, whose, but = f"{best} is ahead in", "its", "but"
         if len(ranking.best) > 1:
-            ahead, whose = f"{named_or_counted(ranking.best)} have the same", "their"
+            ahead, whose, but = f"{named_or_counted(ranking.best)} have the same", "their", "but are"
         text = f"No winner is established: {ahead} {criterion} ({mean}, {seeds})"
         if not ranking.is_tested:
             return f"{text}, but no difference could be tested"
         if close := [label for label in ranking.tied if label not in ranking.untested]:
             return f"{text}, but {whose} lead over {named_or_counted(close)} is not significant"
         if len(ranking.first) > len(ranking.best):
-            return f"{text}, but not all of {whose} leads are significant"
+            return f"{text}, {but} not significantly ahead of all others"
         return text
 
     def test(self) -> str:
