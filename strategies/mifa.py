@@ -40,7 +40,7 @@ class FedVARP(FedAvg):
     """FedAvg whose server corrects each mean update by the latest updates of all clients."""
 
     calls_aggregator = False
-    _fedsim_update_copies = 3  # for the estimate of memory: the update, and its change in double precision
+    _update_copies = 3  # for the estimate of memory: the update, and its change in double precision
 
     def __init__(self, local: LocalSGD | None = None, weighting: str = "uniform", **settings: Any) -> None:
         super().__init__(local, weighting, **settings)

@@ -19,16 +19,15 @@ from docs.site.docstrings import escaped
 from docs.site.markup import block, join, prose, table
 from docs.site.settings import choices, target
 from fedsim.configuration.choices import GROUPS
-from fedsim.legacy.names import todays_module
 from fedsim.report.base import BaseReport
 
 IN_THE_MANUAL = (
     "fedsim.inversion.Inversion",
     "fedsim.inversion.Reconstruction",
-    "fedsim.problems.batch.Batch",
+    "fedsim.problems.gradients.batch.Batch",
     "fedsim.runs.guarantee.Guarantee",
 )
-"""Classes that this or a released manual uses, although no ``__all__`` and no choice names them."""
+"""Classes that the manual uses, although no ``__all__`` and no choice names them."""
 
 
 def exported() -> dict[str, Any]:
@@ -45,9 +44,8 @@ def _public() -> dict[str, Any]:
     """Return all objects of the reference by their full names, but for strategies, which have their own pages."""
     found = exported()
     targets = {target(path) for group in GROUPS for path in choices(group).values()}
-    for stored in (*sorted(filter(None, targets)), *IN_THE_MANUAL):
-        module, _, name = stored.rpartition(".")  # a choice keeps its path when its module moves
-        found[f"{todays_module(module)}.{name}"] = pkgutil.resolve_name(stored)
+    for name in (*sorted(filter(None, targets)), *IN_THE_MANUAL):
+        found[name] = pkgutil.resolve_name(name)
     for each in list(found.values()):
         for base in getattr(each, "__mro__", ()):
             if base.__module__.startswith("fedsim.") and base.__name__[0] != "_" and not _is_in(base, found):
@@ -81,9 +79,8 @@ def pages() -> dict[str, str]:
     below = ((f"[`{name}`](api/{name}.rst)", _summary(inspect.getdoc(sys.modules[name]) or "")) for name in modules)
     overview = join(
         "# Python API",
-        "Public is what an `__all__`, a file in `conf/` or the manual of any release names, with the members of such "
-        "a class that do not begin with `_`. Later releases keep it working. They also keep every top-level name "
-        "without `_` of the releases up to 0.2.0. Other names may change.",
+        "Public is what this reference or the manual names, with the members of such a class that do not begin with "
+        "`_`. Other names may change.",
         "The class of each strategy is on [its page](strategies.md).",
         block(".. py:module:: fedsim", "{eval-rst}"),
         "## Names in `fedsim`",

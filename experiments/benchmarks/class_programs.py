@@ -150,7 +150,7 @@ def with_fedsim(row: str, rounds: int, folder: Path, channels_last: bool) -> Non
     if row in CLASSES:
         data, model = fedsim.Dataset(x[:n], y[:n], x[n:], y[n:], 10, train_ids=owners), CLASSES[row][0]
     else:
-        from fedsim.problems.pretrained.huggingface import HuggingFace
+        from fedsim.problems.huggingface import HuggingFace
 
         pairs = list(zip(x, y.tolist(), strict=True))
         data = fedsim.Dataset.from_examples(pairs[:n], pairs[n:], clients=owners.tolist())

@@ -126,7 +126,7 @@ class Mean(Overridable, Recorded):
     redrawn: bool = False
     """Whether the clients of this round were drawn again, because the first random draw had selected none. Strategies
     set it for :class:`~fedsim.communication.privacy.PrivateMean`, which must not use the updates of a second draw."""
-    _fedsim_unpublished = 0
+    _unpublished_means = 0
     """The number of calls, less that of the published models. It shows whether a strategy calls the rule."""
 
     def check(self, updates: int) -> None:
@@ -154,9 +154,9 @@ def counting_results(method: _Method) -> _Method:
 
     @wraps(method)
     def call(self: Mean, /, *args: Any, **kwargs: Any) -> Tensor:
-        before = self._fedsim_unpublished  # a call of `super()` must not count again
+        before = self._unpublished_means  # a call of `super()` must not count again
         result = method(self, *args, **kwargs)
-        vars(self)["_fedsim_unpublished"] = before + 1
+        vars(self)["_unpublished_means"] = before + 1
         return result
 
     vars(call)["counts_results"] = True

@@ -96,7 +96,7 @@ class Context(ABC):
     clients: NDArray[np.int64]
     samples: NDArray[np.int64]
     private: Tensor | None = None
-    _fedsim_copies: ModelCopies
+    _model_copies: ModelCopies
 
     @cached_property
     def end(self) -> Tensor:
@@ -259,13 +259,13 @@ class Context(ABC):
         """
         return None
 
-    def _fedsim_large_steps(
+    def _large_steps(
         self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None], decay: float
     ) -> Tensor | None:
         """As :meth:`descend_corrected` for one large model, also with clipping, and with ``decay * x`` in ``g``."""
         return None
 
-    def _fedsim_large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
+    def _large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
         """Return a step of SGD for one large model, without a temporary vector for each term; None for other models."""
         return None
 

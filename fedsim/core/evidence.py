@@ -91,7 +91,7 @@ def _entries(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, FunctionType):
         return _captured(value)
     attributes = variables_of(type(value)) | attributes_of(value)
-    return {name: each for name, each in attributes.items() if not name.startswith("_fedsim")}
+    return {name: each for name, each in attributes.items() if not name.startswith("_")}
 
 
 def variables_of(owner: type | ModuleType) -> dict[str, Any]:

@@ -62,8 +62,8 @@ class Compute(Overridable, Recorded, ABC):
     """The fixed seconds of a task, one number or ``[clients]``. A subclass may use the name ``startup`` for a time that
     it adds itself."""
 
-    _fedsim_slow_classes: list[int] | None = None
-    _fedsim_drawn_by: Ids | None = None
+    _slow_classes: list[int] | None = None
+    _speeds_drawn_by: Ids | None = None
     """The client that has drawn the device of each client, ``[clients]``; None if each has its own."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Compute(Overridable, Recorded, ABC):
     def prepare(self, clients: int, randomness: Randomness) -> None:
         """Draw the seconds per step of all clients."""
         self._randomness = randomness
-        ids = np.arange(clients) if self._fedsim_drawn_by is None else self._fedsim_drawn_by
+        ids = np.arange(clients) if self._speeds_drawn_by is None else self._speeds_drawn_by
         drawn = self.draw_seconds_per_step(clients, randomness("compute.speed", ids))
         self.seconds_per_step = np.asarray(drawn, dtype=np.float64)
         if self.seconds_per_step.shape != (clients,) or not (self.seconds_per_step >= 0).all():

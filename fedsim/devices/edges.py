@@ -70,10 +70,10 @@ class EdgeFile(Topology):
     """
 
     _client_names: tuple[str, ...] | None = None
-    _fedsim_graph: Graph | None = None
+    _loaded_graph: Graph | None = None
     """The content of a file that is no list of edges."""
-    _fedsim_directed = False
-    _fedsim_percent_lines = 0
+    _has_directed_edges = False
+    _percent_lines = 0
     """The number of lines that begin with ``%``, which releases before 0.9.0 took for a header or for edges."""
 
     def __init__(self, path: str | None = None, rows: str | None = None, directed: bool = False) -> None:
@@ -82,17 +82,17 @@ class EdgeFile(Topology):
         self.path = str(check_path("path", path))
         if rows is not None:
             check_choice("rows", rows, ("edges", "neighbours", "matrix"))
-        self._fedsim_directed = check_bool("directed", directed)
+        self._has_directed_edges = check_bool("directed", directed)
         where = f"path={self.path}"
         text = _read_text(where, Path(self.path))
         graph, self._rows = _read(where, Path(self.path), text, rows, directed)
         if graph is None:
             self.sha256 = hashlib.sha256(repr([row[1:] for row in self._rows]).encode()).hexdigest()
         else:
-            self._fedsim_graph = Graph(graph, f"topology.path={self.path}", directed)
-            self.sha256 = self._fedsim_graph.sha256
-        self._fedsim_percent_lines = len(PERCENT_LINE.findall(text or ""))
-        if text and self._fedsim_percent_lines == 1:
+            self._loaded_graph = Graph(graph, f"topology.path={self.path}", directed)
+            self.sha256 = self._loaded_graph.sha256
+        self._percent_lines = len(PERCENT_LINE.findall(text or ""))
+        if text and self._percent_lines == 1:
             self.sha256 = _hash_with_header(self, where, text) or self.sha256
         self._edges: dict[int, NDArray[np.int64]] = {}
         """Results of :meth:`_edges_of`, which each gossip step needs."""
@@ -100,13 +100,13 @@ class EdgeFile(Topology):
     def use_client_names(self, names: ClientNames) -> None:
         """Let the file name peers as the data do."""
         self._client_names, self._edges = names(), {}
-        if self._fedsim_graph:
-            self._fedsim_graph.use_client_names(names)
+        if self._loaded_graph:
+            self._loaded_graph.use_client_names(names)
 
     def is_numbered(self) -> bool:
         """Return whether the file gives peers by their numbers in the run, and not by their names in the data."""
-        if self._fedsim_graph:
-            return self._fedsim_graph.is_numbered()
+        if self._loaded_graph:
+            return self._loaded_graph.is_numbered()
         return self._client_names is None or max(positions_of(self._cells(), self._client_names)) < 0
 
     def _cells(self) -> list[str]:
@@ -114,23 +114,23 @@ class EdgeFile(Topology):
 
     @override
     def check(self, peers: int) -> None:
-        (self._fedsim_graph or self)._edges_of(peers)
+        (self._loaded_graph or self)._edges_of(peers)
 
     @override
     def adjacency(self, peers: int, draw: Draw) -> Adjacency:
-        if self._fedsim_graph:
-            return self._fedsim_graph.adjacency(peers, draw)
+        if self._loaded_graph:
+            return self._loaded_graph.adjacency(peers, draw)
         return _graph(peers, *self._edges_of(peers).T)
 
     @override
     def mixing_matrix(self, peers: int, draw: Draw, round: int = 0) -> Tensor:
-        if self._fedsim_graph and self._fedsim_graph._weights is not None:
-            return self._fedsim_graph.mixing_matrix(peers, draw, round)
-        if self._fedsim_directed:
-            return equal_shares(peers, *(self._fedsim_graph or self)._edges_of(peers).T)
+        if self._loaded_graph and self._loaded_graph._weights is not None:
+            return self._loaded_graph.mixing_matrix(peers, draw, round)
+        if self._has_directed_edges:
+            return equal_shares(peers, *(self._loaded_graph or self)._edges_of(peers).T)
         return super().mixing_matrix(peers, draw, round)
 
-    def _fedsim_nodes(self, peers: int) -> tuple[str, ...]:
+    def _node_names_for(self, peers: int) -> tuple[str, ...]:
         """Return what the file calls each peer, if it does not use the names in the data."""
         cells = list(map(plain_id, self._cells()))
         first, nodes = cells[:2], set(cells[2:])
@@ -139,9 +139,9 @@ class EdgeFile(Topology):
         is_edge = not may_be_header or (len({*nodes, *first}) == peers and not (are_numbers or _peer_columns(first)))
         return in_order({*nodes, *first} if is_edge or not nodes else nodes)
 
-    def _fedsim_peers(self, peers: int) -> tuple[str, ...]:
+    def _peer_names_for(self, peers: int) -> tuple[str, ...]:
         """Return the nodes that become the clients from 0."""
-        where, nodes = f"topology.path={self.path}", self._fedsim_nodes(peers)
+        where, nodes = f"topology.path={self.path}", self._node_names_for(peers)
         numbers, from_zero = tuple(filter(str.isdecimal, nodes)), tuple(map(str, range(peers)))
         if 0 < len(numbers) < len(nodes):  # the others, such as #N/A, are rejected with their row
             return numbers
@@ -160,7 +160,7 @@ class EdgeFile(Topology):
             return self._edges[peers]
         where, rows, names = f"topology.path={self.path}", self._rows, self._client_names
         if is_numbered := self.is_numbered():
-            names = self._fedsim_peers(peers)
+            names = self._peer_names_for(peers)
         assert names is not None
         edges = np.array(positions_of(self._cells(), names)).reshape(-1, 2)
         if len(rows) > 1 and edges[0].max() < 0 and not any(each.isdigit() for each in rows[0][1:]):  # a header
@@ -174,7 +174,7 @@ class EdgeFile(Topology):
         if peers > 1 and not is_linked.all():
             fewer = f", or set clients={edges.max() + 1}" if is_numbered and is_linked[: edges.max() + 1].all() else ""
             raise ConfigError(f"{where}: peer {shown(names[is_linked.argmin()])} has no neighbour; add an edge{fewer}")
-        warn_of_parts(where, peers, edges, self._fedsim_directed)
+        warn_of_parts(where, peers, edges, self._has_directed_edges)
         self._edges[peers] = edges
         return edges
 
@@ -189,11 +189,11 @@ def _hash_with_header(file: EdgeFile, where: str, text: str) -> str | None:
         return None
     earlier = [(_whole(one), _whole(other)) for one, other, *_ in lines]
     present: Iterable[Sequence[str]] = [row[1:] for row in file._rows]
-    if graph := file._fedsim_graph:
+    if graph := file._loaded_graph:
         if graph._weights is not None or set(graph._nodes) != set().union(*earlier[1:]):
             return None
         present = np.array(graph._nodes)[graph._pairs].tolist()
-    edge = tuple if file._fedsim_directed else frozenset
+    edge = tuple if file._has_directed_edges else frozenset
     before, now = ({edge(pair) for pair in each if pair[0] != pair[1]} for each in (earlier[1:], present))
     return hashlib.sha256(repr(earlier).encode()).hexdigest() if before == now else None
 

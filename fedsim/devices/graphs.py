@@ -51,13 +51,13 @@ class Graph(Topology):
     """
 
     _client_names: tuple[str, ...] | None = None
-    _fedsim_directed = False
+    _has_directed_edges = False
 
     def __init__(self, graph: Any, name: str = "topology", directed: bool = False) -> None:
         import networkx as nx
 
         self._where = name
-        self._fedsim_directed = check_bool("directed", directed)
+        self._has_directed_edges = check_bool("directed", directed)
         read = _of_networkx if isinstance(graph, nx.Graph) else _of_matrix
         self._nodes, self._pairs, self._weights = read(name, graph, directed)
         warn_of_similar_names(name, self._nodes)
@@ -87,11 +87,11 @@ class Graph(Topology):
     @override
     def mixing_matrix(self, peers: int, draw: Draw, round: int = 0) -> Tensor:
         if self._weights is None:
-            if self._fedsim_directed:
+            if self._has_directed_edges:
                 return equal_shares(peers, *self._edges_of(peers).T)
             return super().mixing_matrix(peers, draw, round)
         indices, values = torch.tensor(self._edges_of(peers).T), torch.tensor(self._weights)
-        if self._fedsim_directed:
+        if self._has_directed_edges:
             indices = indices.flip(0)  # the sender of an edge has the column
         weights = torch.sparse_coo_tensor(indices, values, (peers, peers), check_invariants=True).coalesce()
         return weights if peers > MAXIMUM_DENSE else weights.to_dense()
@@ -102,7 +102,7 @@ class Graph(Topology):
             raise ConfigError(f"{self._where}: has {count} peers, but clients={peers}; set clients={count}")
         if self._edges is None:
             self._edges = np.array(self._peer_of_node())[self._pairs]
-            warn_of_parts(self._where, peers, self._edges, self._fedsim_directed)
+            warn_of_parts(self._where, peers, self._edges, self._has_directed_edges)
         return self._edges
 
     def _peer_of_node(self) -> list[int]:

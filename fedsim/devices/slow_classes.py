@@ -33,7 +33,7 @@ def move_devices(
     where = f"compute.slow_classes={classes}"
     models: dict[str, Any] = {"compute": compute, "network": network, "availability": availability}
     # Only compute models and those that read tables can take the draw of another client.
-    movable = {group: model for group, model in models.items() if hasattr(model, "_fedsim_drawn_by")}
+    movable = {group: model for group, model in models.items() if hasattr(model, "_speeds_drawn_by")}
     for group, model in movable.items():
         if hasattr(model, "matches_by_position") and model.match:
             raise ConfigError(f"{where}: {group}.match has assigned the devices; leave out one of the two")
@@ -43,7 +43,7 @@ def move_devices(
     drawn_by = _assignment(_shares(where, classes, class_counts()), slowness)
     seconds = compute.seconds_per_step[drawn_by]
     for model in movable.values():  # a second draw also moves what a model derives from it, such as watts
-        model._fedsim_drawn_by = drawn_by
+        model._speeds_drawn_by = drawn_by
         model.prepare(len(slowness), randomness)
     if not np.array_equal(compute.slowness(), slowness[drawn_by]):  # its speeds follow from the clients' numbers
         _set_speeds(compute, seconds, slowness[drawn_by])

@@ -104,7 +104,7 @@ class System:
         self.compute.use_class_counts(class_counts)
         self.availability.use_class_counts(class_counts)
         for model in (self.compute, self.network, self.availability, self.faults):
-            getattr(model, "__dict__", {}).pop("_fedsim_drawn_by", None)  # of an earlier run
+            getattr(model, "__dict__", {}).pop("_speeds_drawn_by", None)  # of an earlier run
             model.prepare(clients, randomness)
         if stored_setting(self.compute, "slow_classes"):
             from fedsim.devices.slow_classes import move_devices

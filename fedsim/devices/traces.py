@@ -43,7 +43,7 @@ class _Matching:
     path: str
     match: bool | str = False
     _client_names: tuple[str, ...] | None = None
-    _fedsim_drawn_by: Ids | None = None
+    _speeds_drawn_by: Ids | None = None
     """As in :class:`~fedsim.devices.compute.Compute`."""
 
     def use_client_names(self, names: ClientNames) -> None:
@@ -69,7 +69,7 @@ class _Matching:
 
         if not self.match:
             drawn = trace.draw_devices(clients, randomness)
-            return drawn if self._fedsim_drawn_by is None else drawn[self._fedsim_drawn_by]
+            return drawn if self._speeds_drawn_by is None else drawn[self._speeds_drawn_by]
         where, names = f"{group}.path={self.path}", self._client_names
         if self._by_position(trace):
             line = f"{where}: has {trace.devices} rows for {clients} clients"

@@ -42,12 +42,12 @@ class CorrectedSGD(LocalSGD):
         return None if _decay_in_gradient(self) else _constant_correction(self, ctx)
 
     @override
-    def _fedsim_corrected_steps(self, ctx: Context, x: Tensor) -> Tensor | None:
+    def _corrected_steps(self, ctx: Context, x: Tensor) -> Tensor | None:
         end = None
         if ending_override(self, ["as_correction"]) is None:  # a user's own may round otherwise than the `direction`
             declare = partial(_constant_correction, self, ctx)
-            end = ctx._fedsim_large_steps(x, self._terms(), declare, _decay_in_gradient(self))
-        return super()._fedsim_corrected_steps(ctx, x) if end is None else end
+            end = ctx._large_steps(x, self._terms(), declare, _decay_in_gradient(self))
+        return super()._corrected_steps(ctx, x) if end is None else end
 
     @classmethod
     @override

@@ -80,13 +80,13 @@ class Optimizer(Recorded):
         """
         return None
 
-    def _fedsim_step(
+    def _step_with_copies(
         self, gradient: Tensor, x: Tensor, memory: Memory, ctx: Any, local_lr: float | list[float]
     ) -> Tensor | None:
         """As :meth:`fused_step`, given the context of the local rule and its setting ``lr``."""
         return self.fused_step(gradient, x, memory, ctx.lr)
 
-    def _fedsim_code(self) -> list[object]:
+    def _code_objects(self) -> list[object]:
         """Return the objects and functions whose code makes the steps."""
         return [self]
 

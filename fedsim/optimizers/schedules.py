@@ -27,8 +27,8 @@ class Schedule(Recorded):
             for none. Every subclass takes this keyword, unless it has an argument of this name itself.
     """
 
-    _fedsim_warmup = 0
-    _fedsim_keywords = ("warmup",)
+    _warmup_rounds = 0
+    _added_keywords = ("warmup",)
     """The settings that a configuration may give to any subclass."""
 
     if TYPE_CHECKING:
@@ -44,9 +44,9 @@ class Schedule(Recorded):
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """Let a pickle enable the warm-up of a user's class, which another process has not wrapped yet."""
         reduced = super().__reduce_ex__(protocol)
-        if not self._fedsim_warmup or isinstance(reduced, str):
+        if not self._warmup_rounds or isinstance(reduced, str):
             return reduced
-        return create_with_warmup, (*reduced[:2], self._fedsim_warmup), *reduced[2:]
+        return create_with_warmup, (*reduced[:2], self._warmup_rounds), *reduced[2:]
 
     def __setstate__(self, state: Any) -> None:
         """Also enable it for pickles of 0.9.0. This alone would miss a class with its own ``__setstate__``."""

@@ -54,14 +54,14 @@ def accept_warmup(cls: type[Any]) -> None:
 
 def enable_warmup(schedule: object) -> None:
     """Wrap the ``__call__`` of a user's schedule that has a warm-up, unless it is wrapped already."""
-    if getattr(schedule, "_fedsim_warmup", 0) and not _is_wrapper(type(schedule).__call__):
+    if getattr(schedule, "_warmup_rounds", 0) and not _is_wrapper(type(schedule).__call__):
         _wrap_method(type(schedule), "__call__", _warm_factor)
 
 
 def create_with_warmup(create: Callable[..., Any], args: tuple[Any, ...], warmup: int) -> Any:
     """Return the object ``create(*args)`` with a warm-up. Pickles of users' schedules name this function."""
     schedule = create(*args)
-    vars(schedule)["_fedsim_warmup"] = warmup
+    vars(schedule)["_warmup_rounds"] = warmup
     enable_warmup(schedule)
     return schedule
 
@@ -94,14 +94,14 @@ def _wrap_method(cls: type[Any], name: str, around: Callable[..., Any]) -> None:
     def inherited(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return getattr(super(cls, self), name)(*args, **kwargs)
 
-    # The hash of a notebook's class has `_fedsim_written` in place of the wrapper.
+    # The hash of a notebook's class has `_written_members` in place of the wrapper.
     if issubclass(owner, Recorded):
         wrapper = _wrapper(method, around)
-        wrapper._fedsim_written = [method]
+        wrapper._written_members = [method]
         setattr(owner, name, wrapper)
     else:  # a mixin, such as `nn.Module`, also serves classes that are no schedules
         wrapper = _wrapper(inherited, around)
-        wrapper._fedsim_written = []
+        wrapper._written_members = []
         setattr(cls, name, wrapper)
 
 
@@ -112,10 +112,10 @@ def _wrapper(method: Any, around: Callable[..., Any]) -> Any:
     # `%autoreload` puts the edited code of a method into this function, so it needs the method's global variables.
     wrapper: Any = FunctionType(call.__code__, getattr(method, "__globals__", globals()), closure=call.__closure__)
     functools.update_wrapper(wrapper, method)
-    wrapper._fedsim_code = wrapper.__code__
+    wrapper._wrapper_code = wrapper.__code__
     return wrapper
 
 
 def _is_wrapper(method: Any) -> bool:
     """Return whether a method is a result of :func:`_wrapper` that ``%autoreload`` has not overwritten."""
-    return hasattr(method, "_fedsim_code") and method._fedsim_code is method.__code__
+    return hasattr(method, "_wrapper_code") and method._wrapper_code is method.__code__

@@ -85,7 +85,7 @@ class Pool(ABC):
             raise ConfigError("fused_attention=true: has no effect with device=cpu; leave it out, or use device=cuda")
 
     @property
-    def _fedsim_flags(self) -> GpuFlags:
+    def _gpu_flags(self) -> GpuFlags:
         return GpuFlags(self.fused_attention, self.deterministic)
 
     def identity(self) -> dict[str, Any]:
@@ -111,7 +111,7 @@ class Pool(ABC):
         from fedsim.training.native import with_fused_layers
 
         if self.device != "cpu":
-            return Assistance(device=torch.device(self.device), flags=self._fedsim_flags)
+            return Assistance(device=torch.device(self.device), flags=self._gpu_flags)
         if _kernel_for(self.kernel) == "native":
             # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
             return Assistance(with_fused_layers)
@@ -124,11 +124,11 @@ class Pool(ABC):
         """
         return None
 
-    def _fedsim_expect(self, due: Mapping[int, int]) -> None:
+    def _expect_due_times(self, due: Mapping[int, int]) -> None:
         """Take the virtual times (ns) at which the next submitted tasks are due, by id; none if all are at once."""
         return
 
-    def _fedsim_worker_times(self) -> WorkerTimes:
+    def _worker_times(self) -> WorkerTimes:
         """Return the times of this open pool's workers, for the log."""
         return WorkerTimes()
 

@@ -93,7 +93,7 @@ class InlinePool(Pool):
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
         new_trainer = partial(
-            trainer_for, randomness=randomness, device=self.device, kernel=self.kernel, flags=self._fedsim_flags
+            trainer_for, randomness=randomness, device=self.device, kernel=self.kernel, flags=self._gpu_flags
         )
         self._trainer = threaded_trainer(new_trainer, problem, copied_jobs, self._threads, self.thread_safe)
         self._opened, self._spared_seconds = time.monotonic(), 0.0
@@ -103,17 +103,17 @@ class InlinePool(Pool):
             self.how_trained += f"; on one thread, because {reason}" if reason else f"; up to {count} threads at once"
 
     @property
-    def _fedsim_stacks(self) -> bool:
+    def _trains_in_stacks(self) -> bool:
         """Whether this pool is open, and trains the tasks of a group as a stack."""
         return bool(getattr(self._trainer, "engines", None))
 
     @override
     def tasks_at_once(self, model_bytes: int) -> int | None:
-        if self.device != "cpu" and self._fedsim_stacks:
+        if self.device != "cpu" and self._trains_in_stacks:
             # One full stack. Its size changes the last bits, so it depends on the configuration only.
             return max(1, min(MAX_CLIENTS, 4 * MAX_PARAMETERS // model_bytes))
         # A stack of one task may be computed with a second row, see `SingleAsPair`.
-        for_one = max(2 if self._fedsim_stacks else 1, BYTES_AT_ONCE // model_bytes)
+        for_one = max(2 if self._trains_in_stacks else 1, BYTES_AT_ONCE // model_bytes)
         return for_one * self._trainer.threads_in_memory() if isinstance(self._trainer, ThreadedTrainer) else for_one
 
     @override

@@ -138,7 +138,7 @@ class RayPool(Pool):
         return super().description() | {"workers": used}
 
     @override
-    def _fedsim_worker_times(self) -> WorkerTimes:
+    def _worker_times(self) -> WorkerTimes:
         assert self._actors is not None
         return WorkerTimes(len(self._handles), self._calls.seconds, self._evaluation.delay, self._actors.start_delay)
 
@@ -162,7 +162,7 @@ class RayPool(Pool):
         except BaseException:
             self.close()
             raise
-        self._queue = TaskQueue(self.group, self._inline._fedsim_stacks)
+        self._queue = TaskQueue(self.group, self._inline._trains_in_stacks)
         self._calls = TrainingCalls(actors, self._queue, self._count_restart)
         self._evaluation = SharedEvaluation(actors, self._calls.memory.release)
 
@@ -241,7 +241,7 @@ class RayPool(Pool):
         return max(len(self._handles), 1) * max(GROUPS_PER_WORKER, BYTES_AT_ONCE // model_bytes)
 
     @override
-    def _fedsim_expect(self, due: Mapping[int, int]) -> None:
+    def _expect_due_times(self, due: Mapping[int, int]) -> None:
         self._due = due
 
     @override

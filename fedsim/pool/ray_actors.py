@@ -85,7 +85,7 @@ class Actors:
 
     def __init__(self, ray: Any, pool: Pool, mixed: bool) -> None:
         self.ray, self._device, self._kernel, self._mixed = ray, pool.device, pool.kernel, mixed
-        self._flags = pool._fedsim_flags
+        self._flags = pool._gpu_flags
         self.handles: list[WorkerHandle] = []
         self.used: dict[tuple[tuple[str, str], ...], set[int]] = {}
         """The numbers of all workers used so far, by their arithmetic."""

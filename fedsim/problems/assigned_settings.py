@@ -24,7 +24,7 @@ def constructor_settings(problem: Any) -> dict[str, Any]:
 
 def warn_of_assignments(problem: Any, has_own_loss: bool) -> None:
     """Warn of assignments without effect. With ``has_own_loss``, a subclass may read the settings of the loss."""
-    if not (used := problem._fedsim_constructed):
+    if not (used := problem._settings_at_construction):
         return
     if names := {name for name, now in constructor_settings(problem).items() if _differs(now, used[name])}:
         names -= _in_effect(problem, has_own_loss)
@@ -42,7 +42,7 @@ def _in_effect(problem: Any, has_own_loss: bool) -> set[str]:
     names: set[str] = set()
     if not is_fedsim(type(problem).__module__):  # a subclass may have these names for something else
         names.update(_OTHERS)
-    elif problem._fedsim_takes_items or not (problem.metrics or problem._metrics):
+    elif problem._takes_items or not (problem.metrics or problem._metrics):
         names.update(("metrics", "targets"))
     if has_own_loss or problem.loss in ("model", "discrete_hazard") or isinstance(problem.class_weights, str):
         names.update(_OF_THE_LOSS)

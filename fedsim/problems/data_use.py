@@ -72,7 +72,7 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     held_out = _held_out(problem)
     parts = [f"{each.size:,} {_PURPOSES[key]} (problem.{each.setting}={each.share})" for key, each in held_out.items()]
     remedy = _how_not_to_scale(problem.data, data.is_lazy)
-    surprises = [*_changed_axes(problem, data), *problem._fedsim_doubts]
+    surprises = [*_changed_axes(problem, data), *problem._doubts_about_forms]
     lines = [
         f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
         *surprises,

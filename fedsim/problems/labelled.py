@@ -60,7 +60,7 @@ class LabelledProblem(Problem):
     """
 
     data_depends_on_seed = False
-    _can_augment = _fedsim_takes_items = False
+    _can_augment = _takes_items = False
     data_summary: tuple[str, ...] = ()
     _data_remarks: tuple[str, ...] = ()
     _new_remarks: tuple[str, ...] = ()
@@ -78,8 +78,8 @@ class LabelledProblem(Problem):
     _prints_findings = True
     _findings: Findings | None = None
     _data_use = DataUse()
-    _fedsim_examples: str | None = None
-    _fedsim_labels: str | None = None
+    _examples_sha256: str | None = None
+    _labels_sha256: str | None = None
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
@@ -110,7 +110,7 @@ class LabelledProblem(Problem):
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         data, self._data_sha256 = self._load_data()
-        if isinstance(data.train_x, Items) and not self._fedsim_takes_items:
+        if isinstance(data.train_x, Items) and not self._takes_items:
             raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
         self._sites, self._has_groups = Sites.of(data), data.ties is not None and data.ties.groups is not None
         self._tested = data.tested
@@ -128,9 +128,9 @@ class LabelledProblem(Problem):
         is_users = isinstance(self.data, USERS_DATA)
         self._data_use, self._data_remarks = self._describe_use(data), ()
         if is_users or not is_fedsim(type(self.data).__module__):
-            self._fedsim_examples = examples_sha256(data)
+            self._examples_sha256 = examples_sha256(data)
             # One text, because the hash of a user's problem includes all attributes but single values.
-            self._fedsim_labels = f"{content_sha256(data.train_y)} {content_sha256(data.test_y)}"
+            self._labels_sha256 = f"{content_sha256(data.train_y)} {content_sha256(data.test_y)}"
             self._data_remarks = (*overview(data), *self._data_use.lines)
             self._new_remarks += self._data_use.lines if is_users else self._data_remarks
         self._findings = None
@@ -337,7 +337,7 @@ def _label_table(
     # Lazy examples reject an index with a message.
     table.feature = lambda position: data.train_x[:].flatten(1)[:, position].double().numpy()[rows]
     table.numbers = problem._client_numbers(data)
-    table._fedsim_origin = rows, len(data.train_y)
+    table._origin_of_rows = rows, len(data.train_y)
     return table
 
 

@@ -18,7 +18,7 @@ def metric_columns(problem: Any) -> list[str]:
 
 def columns_of(problem: Any, metrics: Iterable[str]) -> list[str]:
     """Return the columns of some metrics. One that returns a mapping has a column for each entry."""
-    entries = problem._fedsim_entries or {}
+    entries = problem._metric_entries or {}
     return [column for name in metrics for column in entries.get(name, [name])]
 
 
@@ -40,7 +40,7 @@ def first_target(problem: Any) -> tuple[str, str]:
 
 def take_entries(problem: Any, entries: Mapping[str, list[str]]) -> None:
     """Set the columns of the metrics that return mappings, and let ``target_metric`` follow the first one."""
-    problem._fedsim_entries = entries
+    problem._metric_entries = entries
     try:
         problem._stated_directions()
     except ConfigError as error:

@@ -246,7 +246,7 @@ class ResNet18Gn(Recorded, Model):
             pooling, each of stride 2. Both start with PyTorch's default weights, not with torchvision's.
     """
 
-    _fedsim_stem = "cifar"
+    _stem_kind = "cifar"
 
     def __init__(self, groups: int = 2, stem: str = "cifar") -> None:
         store_setting(self, "stem", check_choice("stem", stem, ("cifar", "torchvision")))

@@ -45,9 +45,9 @@ def take_needs(problem: Supervised, needs: RunNeeds, arithmetic: Arithmetic) -> 
         problem.target_metric = None if keeps_all else problem._derived_target  # validation needs a global model
     problem._keeps_all_layers = keeps_all
     held_out.choose_client_tests(problem)
-    problem._fedsim_trains_singly = needs.trains_singly
-    if arithmetic.norms_by_autograd != problem._fedsim_norms_by_autograd:  # otherwise pickles gain an attribute
-        problem._fedsim_norms_by_autograd = arithmetic.norms_by_autograd
+    problem._trains_singly = needs.trains_singly
+    if arithmetic.norms_by_autograd != problem._norms_by_autograd:  # otherwise pickles gain an attribute
+        problem._norms_by_autograd = arithmetic.norms_by_autograd
 
 
 def evaluate_at_clients(problem: object, wanted: bool) -> None:

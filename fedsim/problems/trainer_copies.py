@@ -42,5 +42,5 @@ def sharing_examples(problem: Problem, device: torch.device) -> Problem:
     if device.type == "cpu" or not isinstance(problem, Supervised):
         return problem
     other = copy.copy(problem)
-    other._fedsim_device_examples = device_examples(problem, device)
+    other._device_examples = device_examples(problem, device)
     return other

@@ -18,7 +18,7 @@ __all__: list[str] = []
 
 def examples_of(problem: Any) -> ExampleSet:
     """Return the whole training set of a prepared problem, as clients train on it."""
-    if problem._fedsim_device_examples is not None and isinstance(problem.train_x, Tensor) and problem.train_x.is_cpu:
+    if problem._device_examples is not None and isinstance(problem.train_x, Tensor) and problem.train_x.is_cpu:
         return InMainMemory(problem.train_x, problem.train_y, problem._module_gradients.flat.values.device)
     return example_set(problem.train_x, problem.train_y, problem._relabelling)
 
@@ -26,7 +26,7 @@ def examples_of(problem: Any) -> ExampleSet:
 def unchanged_examples(problem: Any) -> ExampleSet:
     """Return the training set for evaluations: without an attack, and with targets that are not rounded."""
     exact = None if isinstance(problem.train_x, Examples) else problem._exact_y  # lazy batches bring their targets
-    inputs, targets = problem._fedsim_before_attack or (problem.train_x, problem.train_y)
+    inputs, targets = problem._before_attack or (problem.train_x, problem.train_y)
     return example_set(inputs, targets if exact is None else exact)
 
 
@@ -43,5 +43,5 @@ def client_batch(problem: Any, client: int, batch: Tensor) -> tuple[Any, Tensor]
 
 def device_examples(problem: Problem, device: torch.device) -> DeviceExamples:
     """Return the object that copies the training set of a problem to a device."""
-    shared: DeviceExamples | None = getattr(problem, "_fedsim_device_examples", None)
+    shared: DeviceExamples | None = getattr(problem, "_device_examples", None)
     return shared if shared is not None and shared.device == device else DeviceExamples(device)

@@ -14,7 +14,7 @@ __all__: list[str] = []
 
 def prepare_or_retry_unscaled(problem: Any, prepare: Callable[[], None]) -> None:
     """Call ``prepare``. If it rejects data that were converted as images, call it again without that conversion."""
-    converted, given = problem._fedsim_unconverted or (None, None)
+    converted, given = problem._unconverted_data or (None, None)
     try:
         prepare()
     except ConfigError as error:
@@ -29,4 +29,4 @@ def prepare_or_retry_unscaled(problem: Any, prepare: Callable[[], None]) -> None
             if isinstance(second, TrialError):
                 raise error from error.__cause__  # it names the conversions
             raise
-    vars(problem).pop("_fedsim_unconverted", None)  # workers need no second copy of the examples
+    vars(problem).pop("_unconverted_data", None)  # workers need no second copy of the examples

@@ -165,7 +165,7 @@ class Evaluation:
             self._evaluate(include_clients)
             self.finish_deferred()
         metrics, columns = dict(self.latest), self._client_columns()
-        if at_end := self.sim.strategy._fedsim_views_at_end():
+        if at_end := self.sim.strategy._views_at_end():
             views = {name: view for name, view in self.sim.strategy.views(self.sim).items() if name in at_end}
             with self._seeded():
                 _add_new(metrics, _view_metrics(self.sim, views, self._client_columns))
@@ -358,7 +358,7 @@ class Evaluation:
         ):
             name = type(sim.strategy).__name__
             raise SimulationError(f"{name}.views() must return a dict of models, tensors [{size}] or [k, {size}]")
-        views = {name: view for name, view in views.items() if name not in sim.strategy._fedsim_views_at_end()}
+        views = {name: view for name, view in views.items() if name not in sim.strategy._views_at_end()}
         self._evaluated_at, key = self._moment(), self._views_key(views)
         self._keep_global(views)
         other_metrics = sim.channel.metrics()

@@ -69,13 +69,13 @@ class Handover:
     def due_times(self, sim: RunState, tasks: Collection[LiveTask]) -> dict[int, int]:
         """Return the times (ns) by id in whose order the pool should train tasks; none if the order does not matter."""
         # A round needs all of its updates. Only those of a large model make room for further tasks before its end.
-        if not self._large_bytes and sim.strategy._fedsim_cutoff() is not None:
+        if not self._large_bytes and sim.strategy._round_cutoff() is not None:
             return {}
         return {task.id: task.arrives_at for task in tasks}
 
     def _wanted(self, sim: RunState, running: Collection[LiveTask], link: ServerLink, due: LiveTask) -> list[LiveTask]:
         """Return ``due`` if it is waiting, and the waiting tasks whose updates are planned to arrive in time."""
-        cutoff, time_limit = sim.strategy._fedsim_cutoff(), sim.limits.time_limit
+        cutoff, time_limit = sim.strategy._round_cutoff(), sim.limits.time_limit
         if link.carries_tasks:
             for task in self.waiting.values() if cutoff is None else running:
                 link.update_plan(task, sim.queue.now)

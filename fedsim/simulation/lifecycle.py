@@ -367,7 +367,7 @@ class Lifecycle:
             if task.input is not None and task.input.state:
                 task.input.state = loaded(task.input.state)
         if pool.trains_in_background:
-            pool._fedsim_expect(self._handover.due_times(self.sim, tasks))
+            pool._expect_due_times(self._handover.due_times(self.sim, tasks))
         with self.sim.stopwatch.part("training"):
             pool.submit(self._inputs(tasks))
         if not pool.trains_in_background:

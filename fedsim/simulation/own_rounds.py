@@ -41,7 +41,7 @@ class OwnRounds(Account):
     @override
     def on_tasks_start(self, sim: AccountedRun, tasks: Sequence[LiveTask]) -> None:
         strategy = cast(Synchronous, sim.strategy)
-        round = strategy._fedsim_start_round(sim, {task.id: task.client for task in sim.open_tasks()})
+        round = strategy._start_dispatched_round(sim, {task.id: task.client for task in sim.open_tasks()})
         if round is None:
             return
         if round.has_new_rate and any(each.reads_rate for each in attributes_by_base(strategy).values()):

@@ -38,7 +38,7 @@ class RoundSlots:
     @property
     def model(self) -> Slotted:
         """The part of the availability model that draws the slots."""
-        return cast(Slotted, self.availability._fedsim_slots())
+        return cast(Slotted, self.availability._with_drawn_slots())
 
     @classmethod
     def of(cls, sim: AccountedRun, tasks: Lifecycle) -> Self | None:
@@ -58,10 +58,10 @@ class RoundSlots:
         # Dispatched tasks must start first, or those of clients that go offline would be lost.
         if not sim.queue.is_in_instant or self.tasks.dispatched:
             return False
-        if (rounds := sim.round - (self.model._fedsim_round or 0)) <= 0:
+        if (rounds := sim.round - (self.model._round_of_slot or 0)) <= 0:
             return False
-        self.model._fedsim_round = sim.round
-        came_online, went_offline = self.model._fedsim_draw(rounds)
+        self.model._round_of_slot = sim.round
+        came_online, went_offline = self.model._draw_slots(rounds)
         self.tasks.change_availability(came_online, went_offline)
         # By an event, because the strategy may be in another handler now. It also leads to a call of `schedule`, which
         # a synchronous server would count as a second draw if no client is online.

@@ -80,8 +80,8 @@ class StrategyChecks:
         # A strategy may also replace its aggregator after the call.
         if type(before) is Mean or before is not self.aggregator or not hasattr(before.__call__, "counts_results"):
             return
-        if before._fedsim_unpublished:
-            vars(before)["_fedsim_unpublished"] -= 1
+        if before._unpublished_means:
+            vars(before)["_unpublished_means"] -= 1
         elif not same_values(model, sim.current):
             _report_skipped_aggregator(sim)
 

@@ -204,7 +204,7 @@ class Strategy(Overridable, Recorded):
             return fed.clients
         return None
 
-    def _fedsim_cutoff(self) -> Cutoff | None:
+    def _round_cutoff(self) -> Cutoff | None:
         """Return when all running tasks will be cancelled, if that is known. It only spares the pool their training."""
         return None
 
@@ -334,7 +334,7 @@ class Strategy(Overridable, Recorded):
         """
         return fed.updates // fed.cohort
 
-    def _fedsim_views_at_end(self) -> tuple[str, ...]:
+    def _views_at_end(self) -> tuple[str, ...]:
         """Return the names of the :meth:`views` that only the last evaluation includes."""
         return ()
 

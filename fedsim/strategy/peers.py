@@ -68,15 +68,15 @@ class Peers(Strategy):
     all_clients_participate = True
     has_server = False
     no_server_reason = "has no server"
-    _fedsim_trained: Tensor | None = None
+    _trained_peer_models: Tensor | None = None
     """``models`` with the updates that have arrived; None if the replies have these, and during the gossip steps."""
-    _fedsim_members: NDArray[np.int64] | None = None
+    _online_peers: NDArray[np.int64] | None = None
     """The peers that have taken part in this round, if the trained and the mixed models have only their rows."""
-    _fedsim_mixed_after: tuple[int, int] | None = None
+    _mixed_after: tuple[int, int] | None = None
     """The numbers of rounds and of updates at the last call of :meth:`mix`."""
-    _fedsim_starts = 0
+    _round_starts = 0
     """How many calls of :meth:`mix` with these numbers have started a gossip step, a message or a timer."""
-    _fedsim_ended_at = 0.0
+    _gossip_ended_at = 0.0
     """The last time at which :meth:`on_exchange` has ended a round."""
     mix_online_only, eval_peers = False, "always"
 
@@ -112,7 +112,7 @@ class Peers(Strategy):
         if self.mixing_columns_sum_to_one:
             if self.keep_variance:
                 raise ConfigError(f"strategy.keep_variance=true: must be false, the gossip of {name} forms no means")
-        elif getattr(self.topology, "_fedsim_directed", False):
+        elif getattr(self.topology, "_has_directed_edges", False):
             raise ConfigError(
                 f"topology.directed=true: must be false with {name}; a method for directed graphs, such as push-sum, "
                 "sets mixing_columns_sum_to_one = True in its class"
@@ -177,9 +177,9 @@ class Peers(Strategy):
             return
         if not self.in_round:
             self.train(fed)
-        elif self._fedsim_mixed_after != (self.finished, fed.updates):  # the training has just ended
-            self._fedsim_mixed_after = self.finished, fed.updates
-            self._fedsim_starts = 0
+        elif self._mixed_after != (self.finished, fed.updates):  # the training has just ended
+            self._mixed_after = self.finished, fed.updates
+            self._round_starts = 0
             _mix_trained(self, fed)
         elif not self.awaits_tasks_or_gossip(fed):  # `mix` may have put off its step, say until more peers are online
             _mix_trained(self, fed)
@@ -189,28 +189,28 @@ class Peers(Strategy):
         if fed.in_flight or self.mixing:
             return True
         if fed.exchanges_in_flight:
-            fed._fedsim_note(AWAITED_GOSSIP)
+            fed._note_special_case(AWAITED_GOSSIP)
             return True
         return False
 
     @override
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         self.replies.append(reply)
-        if self._fedsim_trained is not None:
-            row = reply.client if self._fedsim_members is None else int(self._fedsim_members.searchsorted(reply.client))
-            self._fedsim_trained[row] = reply.payload.pop("model")
+        if self._trained_peer_models is not None:
+            row = reply.client if self._online_peers is None else int(self._online_peers.searchsorted(reply.client))
+            self._trained_peer_models[row] = reply.payload.pop("model")
 
     @override
     def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
         """End the gossip step and the round. An override calls this method once in a round, after the last step."""
-        began = fed._fedsim_step_began
-        if began is not None and began < self._fedsim_ended_at and not self.redefines(Peers, "schedule"):
+        began = fed._step_began
+        if began is not None and began < self._gossip_ended_at and not self.redefines(Peers, "schedule"):
             raise SimulationError(
                 f"{type(self).__name__}: two gossip steps have each ended the same round; send both vectors in one "
                 "step, as in super().mix(fed, (x, y)), or override on_exchange and call super().on_exchange only if "
                 "fed.exchanges_in_flight is 0"
             )
-        self._fedsim_ended_at = fed.now
+        self._gossip_ended_at = fed.now
         self.mixing = False
         self.complete(fed, vectors)
 
@@ -225,10 +225,10 @@ class Peers(Strategy):
             return
         fed._dispatch_without_copy(clients, self.models)
         if _copies_only_online_peers(self, fed) and not fed.online.all():
-            self._fedsim_members = np.flatnonzero(fed.online)
-            self._fedsim_trained = self.models.index_select(0, torch.from_numpy(self._fedsim_members))
+            self._online_peers = np.flatnonzero(fed.online)
+            self._trained_peer_models = self.models.index_select(0, torch.from_numpy(self._online_peers))
         elif not self.redefines(Peers, "schedule"):  # another schedule reads the replies
-            self._fedsim_trained = self.models.clone()
+            self._trained_peer_models = self.models.clone()
 
     def mix(self, fed: Federation, models: Any) -> None:
         """Start a gossip step with ``models [clients, d]``. :meth:`on_exchange` gets the result.
@@ -255,22 +255,22 @@ class Peers(Strategy):
         """Start a gossip step with a mixing matrix ``[clients, clients]``."""
         in_place = _avoids_copies(self, fed) and models is not self.models  # evaluations read these during the round
         if self.mix_online_only:
-            models = self._fedsim_with_online_peers(fed, models)
-            peers = np.arange(fed.clients) if self._fedsim_members is None else self._fedsim_members
-            fed._fedsim_exchange_online(models, peers, mixing_matrix, self.keep_variance, in_place)
+            models = self._with_online_peers(fed, models)
+            peers = np.arange(fed.clients) if self._online_peers is None else self._online_peers
+            fed._exchange_online(models, peers, mixing_matrix, self.keep_variance, in_place)
         elif in_place:
             fed._exchange_in_place(models, mixing_matrix, self.keep_variance)
         else:
             fed.exchange(models, mixing_matrix, keep_variance=self.keep_variance)
         self.mixing = True
 
-    def _fedsim_with_online_peers(self, fed: Federation, models: Tensor) -> Tensor:
+    def _with_online_peers(self, fed: Federation, models: Tensor) -> Tensor:
         """Return the models of the peers that have taken part in this round, and of those that have come online."""
-        if self._fedsim_members is None or fed.online[self._fedsim_members].sum() == fed.online.sum():
+        if self._online_peers is None or fed.online[self._online_peers].sum() == fed.online.sum():
             return models
-        rows = dict(zip(self._fedsim_members.tolist(), models, strict=True))
-        self._fedsim_members = np.union1d(self._fedsim_members, np.flatnonzero(fed.online))
-        return torch.stack([rows.get(peer, self.models[peer]) for peer in self._fedsim_members.tolist()])
+        rows = dict(zip(self._online_peers.tolist(), models, strict=True))
+        self._online_peers = np.union1d(self._online_peers, np.flatnonzero(fed.online))
+        return torch.stack([rows.get(peer, self.models[peer]) for peer in self._online_peers.tolist()])
 
     def complete(self, fed: Federation, models: Tensor) -> None:
         """End the round. ``models [clients, d]`` become the clients' models; an override may pass other ones."""
@@ -279,9 +279,9 @@ class Peers(Strategy):
                 f"{type(self).__name__}: the round has ended with a tuple, or a tensor of another width; override "
                 f"complete, and pass only the models [{fed.clients}, {fed.layout.size}] to super().complete"
             )
-        if self._fedsim_members is not None:
-            models = self.models.index_copy_(0, torch.from_numpy(self._fedsim_members), models)
-            self._fedsim_members = None
+        if self._online_peers is not None:
+            models = self.models.index_copy_(0, torch.from_numpy(self._online_peers), models)
+            self._online_peers = None
         self.models = models
         self.in_round = False
         self.finished += 1
@@ -297,7 +297,7 @@ class Peers(Strategy):
         return {"global": fed.model, "nodes": self.models}
 
     @override
-    def _fedsim_views_at_end(self) -> tuple[str, ...]:
+    def _views_at_end(self) -> tuple[str, ...]:
         return ("nodes",) if self.eval_peers == "end" else ()
 
 
@@ -310,7 +310,7 @@ def repeat_lost_round(strategy: Peers, fed: Federation) -> bool:
     """After a lost task, let the peers train again if their round has no update and no task left; return whether so."""
     if not strategy.in_round or strategy.replies or fed.in_flight:
         return False
-    strategy._fedsim_trained = strategy._fedsim_members = None
+    strategy._trained_peer_models = strategy._online_peers = None
     strategy.train(fed)
     return True
 
@@ -328,18 +328,18 @@ def remedy_for_stall(strategy: Strategy, fed: Federation) -> str:
 
 def _mix_trained(strategy: Peers, fed: Federation) -> None:
     """Call ``mix`` with the trained models."""
-    trained, strategy._fedsim_trained = strategy._fedsim_trained, None
+    trained, strategy._trained_peer_models = strategy._trained_peer_models, None
     if trained is None:
         trained = strategy.models.clone()
         for reply in strategy.replies:
             trained[reply.client] = reply["model"]
-    planned = fed._fedsim_planned_events()
+    planned = fed._planned_events()
     finished = strategy.finished
     mix: Callable[[Federation, Tensor], object] = strategy.mix
     returned = mix(fed, trained)
     if strategy.finished != finished:
         return
-    if fed._fedsim_planned_events() > planned:
+    if fed._planned_events() > planned:
         _count_start(strategy, fed)
     elif isinstance(returned, Tensor):
         warn_once(f"{type(strategy).__name__}.mix returns a tensor, which has no effect; {_DUTY_OF_MIX}")
@@ -349,15 +349,15 @@ def _count_start(strategy: Peers, fed: Federation) -> None:
     """Warn of a round whose ``mix`` starts its gossip again, and end the run if this goes on."""
     if not (fed.exchanges_in_flight or strategy.redefines(Strategy, "on_timer", "on_message")):
         return  # without a handler, a timer only serves to have `mix` called again
-    strategy._fedsim_starts += 1
+    strategy._round_starts += 1
     text = (
         f"{type(strategy).__name__}.mix was called again in one round, and has started another gossip step, message or "
         "timer; end the round with super().on_exchange(fed, models, tag), and set self.mixing = True to wait until then"
     )
-    if strategy._fedsim_starts >= MAXIMUM_RESTARTS and fed.exchanges_in_flight:
+    if strategy._round_starts >= MAXIMUM_RESTARTS and fed.exchanges_in_flight:
         raise SimulationError(text)
     # If `mix` holds the round, it was only called again because the subclass has reset `mixing` on purpose.
-    if strategy._fedsim_starts > 1 and not strategy.mixing:
+    if strategy._round_starts > 1 and not strategy.mixing:
         warn_once(text)
 
 

@@ -322,10 +322,10 @@ class ProblemContext(StackContext):
     @override
     def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
         # A user's declaration may round otherwise than the `direction`, which runs with clipping or without C follow.
-        return self._fedsim_large_steps(x, terms, declare, 0.0) if self.steps_in_c and terms.clip is None else None
+        return self._large_steps(x, terms, declare, 0.0) if self.steps_in_c and terms.clip is None else None
 
     @override
-    def _fedsim_large_steps(
+    def _large_steps(
         self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None], decay: float
     ) -> Tensor | None:
         if self._own_loss is not None or not self._is_large(x, *terms, decay):
@@ -336,7 +336,7 @@ class ProblemContext(StackContext):
         return self._descend_in_place(x, terms, correction, decay)
 
     @override
-    def _fedsim_large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
+    def _large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
         if not (self._is_large(x, *terms) and terms and x.shape[1] == self._current_start().shape[-1]):
             return None
         if not all(each.shape == x.shape and each.dtype is x.dtype for each in (g, memory.get("v", g))):

@@ -61,7 +61,7 @@ def forms_agree(rule: LocalSGD, start: Tensor, train: Callable[[LocalSGD], list[
     results = []
     for follows_direction in (True, False):
         tried = copy_for_trial(rule)
-        tried._fedsim_follows_direction = follows_direction
+        tried._follows_direction = follows_direction
         try:
             results.append(train(tried))
         except BdbQuit:

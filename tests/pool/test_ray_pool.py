@@ -197,12 +197,12 @@ def test_workers_train_what_is_due_first_and_nothing_forgotten(opened: Callable[
     rule = Leaving(steps=1)
     rule.folder = tmp_path
     pool = opened(rule, workers=1, group=1)
-    pool._fedsim_expect({0: 30, 1: 10, 2: 40, 3: 20})
+    pool._expect_due_times({0: 30, 1: 10, 2: 40, 3: 20})
     pool.submit([task_input(task) for task in range(4)])
     pool.forget(0)  # the worker has yet to start
     checked(pool.result(2))
     assert list(dict.fromkeys((tmp_path / "trained").read_text().split())) == ["1", "3", "2"]
-    workers, seconds, *_ = pool._fedsim_worker_times()
+    workers, seconds, *_ = pool._worker_times()
     assert workers == 1
     assert seconds > 0
 

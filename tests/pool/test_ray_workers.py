@@ -101,7 +101,7 @@ def test_a_killed_worker_costs_repeated_tasks_only(caplog: pytest.LogCaptureFixt
 
     def kill_one(fed: fedsim.Federation) -> None:
         if fed.round == 2 and not killed:
-            assert pool._fedsim_worker_times().start_delay > 0
+            assert pool._worker_times().start_delay > 0
             killed.extend(kill_workers(pool))
 
     with caplog.at_level("WARNING", "fedsim"):

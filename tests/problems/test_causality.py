@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 import fedsim
 from fedsim.legacy.old_data.readings import TablesOf02
-from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.huggingface import HuggingFace
 from fedsim.strategies.fedavg import FedAvg
 
 TOKENS = torch.randint(6, 16, (10, 7), generator=torch.Generator().manual_seed(0))

@@ -15,12 +15,12 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
+from fedsim.problems.huggingface import Rules
 from fedsim.problems.pretrained.answers import Answers
 from fedsim.problems.pretrained.chats import chat_tokens, fix_date
-from fedsim.problems.pretrained.huggingface import Rules
 from fedsim.problems.pretrained.huggingface_tasks import TokenizeAnswers
 from fedsim.problems.pretrained.reasoning import Reasoning
-from fedsim.problems.pretrained.recorded import at_rules
+from fedsim.problems.recorded_model import at_rules
 
 pytestmark = needs("transformers")
 

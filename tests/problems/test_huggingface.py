@@ -35,7 +35,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.stored import reject_foreign_code
 from fedsim.core.randomness import Draw
-from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.huggingface import HuggingFace
 from fedsim.strategies.lora import LoRA
 
 pytestmark = [needs("transformers"), needs("peft")]
@@ -261,7 +261,7 @@ def test_the_model_of_a_finished_run_is_freed_at_once_or_by_loading_a_large_one(
         cycle.run()
         del cycle
         assert weights[-1]() is not None
-        monkeypatch.setattr("fedsim.problems.pretrained.huggingface.LARGE_MODEL", 0)
+        monkeypatch.setattr("fedsim.problems.huggingface.LARGE_MODEL", 0)
         assembled("bert", "model.lora=2 rounds=1").run()
         assert all(each() is None for each in weights)
     finally:

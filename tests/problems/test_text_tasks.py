@@ -23,8 +23,8 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.randomness import Randomness
 from fedsim.data.files import TableFile
+from fedsim.problems.huggingface import HuggingFace
 from fedsim.problems.pretrained.chats import chat_tokens
-from fedsim.problems.pretrained.huggingface import HuggingFace
 from fedsim.problems.pretrained.huggingface_tasks import TokenizeAnswers
 
 ANSWERS = "data.prompt=prompt data.answer=answer"

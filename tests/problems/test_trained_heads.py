@@ -16,8 +16,8 @@ from support.text_tasks import rows, tiny_model, tokenizer
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.problems.pretrained.huggingface import HuggingFace, Rules
-from fedsim.problems.pretrained.recorded import at_rules
+from fedsim.problems.huggingface import HuggingFace, Rules
+from fedsim.problems.recorded_model import at_rules
 from fedsim.problems.scoring.entities import entity_f1
 from fedsim.runs.trained.shared_weights import share_weights
 

@@ -179,7 +179,7 @@ def test_the_hash_of_the_code_covers_the_package_its_kernel_and_its_strategies()
     files = {path.relative_to(ROOT).as_posix(): path for path in ROOT.glob("fedsim/**/*.[pch]*") if path.is_file()}
     files |= {f"fedsim/strategies/{path.name}": path for path in ROOT.glob("strategies/*.py")}
     expected = {name: sha256(path.read_text()) for name, path in files.items() if path.suffix in (".py", ".c", ".h")}
-    hashes._fedsim_code.cache_clear(), hashes.package_code.cache_clear()
+    hashes._code_objects.cache_clear(), hashes.package_code.cache_clear()
     assert hashes.source_hashes([]) == expected
 
 

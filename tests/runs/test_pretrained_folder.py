@@ -18,7 +18,7 @@ from support.pretrained import TwoClients, reviews, save_inputs, tiny_model, tok
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
-from fedsim.problems.pretrained.huggingface import HuggingFace
+from fedsim.problems.huggingface import HuggingFace
 from fedsim.strategies.fedavg import FedAvg
 
 pytestmark = [needs("transformers"), needs("peft")]

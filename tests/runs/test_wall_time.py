@@ -16,7 +16,7 @@ from fedsim.strategies.fedavg import FedAvg
 class WithWorkers(InlinePool):
     trains_in_background = True  # evaluations are then made while the run waits for a result
 
-    def _fedsim_worker_times(self):
+    def _worker_times(self):
         return WorkerTimes(4, training=1800.0, evaluation_delay=7.0, start_delay=200.0)
 
 

@@ -25,7 +25,7 @@ class Recording(InlinePool):
         super().open(*given)
         self.batches, self.due, self.asked = [], {}, []
 
-    def _fedsim_expect(self, due):
+    def _expect_due_times(self, due):
         self.due |= due
 
     def submit(self, tasks):

@@ -39,7 +39,7 @@ class LabelTable:
     numbers: Mapping[int, int] | None = None
     """The number that the user has given to each of ``ids``; None if the clients are not numbered."""
 
-    _fedsim_origin: tuple[Indices, int] | None = None
+    _origin_of_rows: tuple[Indices, int] | None = None
     """The position of each example in the whole training set, and the size of that set; None if the table has all."""
 
     def __init__(self, labels: NDArray[Any], classes: int | None, ids: Indices | None = None) -> None:
@@ -139,7 +139,7 @@ class Partition(Recorded, ABC):
     :meth:`spread` if clients can share examples.
     """
 
-    _fedsim_seed: int | None = None
+    _partition_seed: int | None = None
     """The setting ``seed``. A user's subclass may have an attribute ``seed`` with another meaning."""
 
     def split(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:

@@ -27,7 +27,7 @@ class PartitionFile(Partition):
         seed: fixes the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    _fedsim_names = "[]"
+    _names_as_json = "[]"
     """The names of the clients as JSON. A list would change the hash of the data of a user's problem."""
 
     def __init__(self, path: str | None = None, seed: int | None = None) -> None:
@@ -37,17 +37,17 @@ class PartitionFile(Partition):
             raise ConfigError('path=null: give a file with the indices of each client, such as {"0": [2, 5], "1": [0]}')
         self.path = str(check_path("path", path))
         parts = read_indices(f"path={self.path}", Path(self.path))
-        self._parts, self._fedsim_names = list(parts.values()), json.dumps(list(parts))
+        self._parts, self._names_as_json = list(parts.values()), json.dumps(list(parts))
         self.sha256 = content_sha256(self._parts)
         store_setting(self, "seed", check_optional_int("seed", seed))
 
-    def _fedsim_clients(self) -> tuple[str, ...]:
-        return tuple(json.loads(self._fedsim_names))
+    def _client_names_in_file(self) -> tuple[str, ...]:
+        return tuple(json.loads(self._names_as_json))
 
     @override
     def spread(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:
         where, listed = f"partition.path={self.path}", np.concatenate(self._parts)
-        rows, count = table._fedsim_origin or (np.arange(len(table)), len(table))
+        rows, count = table._origin_of_rows or (np.arange(len(table)), len(table))
         if listed.max() >= count:
             raise ConfigError(
                 f"{where}: has the indices {listed.min()} to {listed.max()}, but the training examples are 0 to "

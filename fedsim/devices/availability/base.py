@@ -57,7 +57,7 @@ class Availability(Recorded, ABC):
     def advance(self, now: int) -> Change:
         """Update the states to the time ``now`` (ns), and return which clients have changed."""
 
-    def _fedsim_slots(self) -> Availability:
+    def _with_drawn_slots(self) -> Availability:
         """Return the object that draws the slots, if there are any. Restoring a checkpoint may replace it."""
         return self
 

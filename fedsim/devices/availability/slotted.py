@@ -23,13 +23,13 @@ class Slotted(Availability):
     """
 
     slotted = True
-    _fedsim_round: int | None = None
+    _round_of_slot: int | None = None
     """The round of the current slot; None if slots are measured in seconds."""
 
     def __init__(self, slot: float | str) -> None:
         self.slot: Any = slot
         if slot == "round":
-            self._fedsim_round = 0
+            self._round_of_slot = 0
             return
         try:
             self.slot = check_seconds("slot", slot, minimum=SHORTEST)
@@ -55,19 +55,19 @@ class Slotted(Availability):
     def prepare(self, clients: int, randomness: Randomness) -> None:
         self._randomness = randomness
         self._slot_number = 0  # number of the current slot
-        if self._fedsim_round is not None:
-            self._fedsim_round = 0
+        if self._round_of_slot is not None:
+            self._round_of_slot = 0
         self.online = self.states(np.arange(clients), 0, None)
 
     @override
     def next_change(self) -> int | None:
-        return (self._slot_number + 1) * self._slot_ns if self._fedsim_round is None else None
+        return (self._slot_number + 1) * self._slot_ns if self._round_of_slot is None else None
 
     @override
     def advance(self, now: int) -> Change:
-        return self._fedsim_draw(now // self._slot_ns - self._slot_number if self._fedsim_round is None else 1)
+        return self._draw_slots(now // self._slot_ns - self._slot_number if self._round_of_slot is None else 1)
 
-    def _fedsim_draw(self, slots: int) -> Change:
+    def _draw_slots(self, slots: int) -> Change:
         """Move on by a number of slots, and return which clients have changed."""
         states, ids = self.online, np.arange(len(self.online))
         for _ in range(slots):
@@ -78,8 +78,8 @@ class Slotted(Availability):
 
 def counts_rounds(model: object) -> bool:
     """Return whether a prepared availability model begins a slot with each round."""
-    slots = model._fedsim_slots() if isinstance(model, Availability) and model.slotted else None
-    return isinstance(slots, Slotted) and slots._fedsim_round is not None
+    slots = model._with_drawn_slots() if isinstance(model, Availability) and model.slotted else None
+    return isinstance(slots, Slotted) and slots._round_of_slot is not None
 
 
 class Bernoulli(Slotted):

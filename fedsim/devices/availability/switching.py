@@ -35,7 +35,7 @@ class Switching(Availability):
     NEVER = np.iinfo(np.int64).max
     """Stands for the time of the next switch if a client will never switch again."""
 
-    _fedsim_window: int | None = None
+    _online_window: int | None = None
     """The longest window (ns). Without it, a fast client's switches are computed until a slow client has switched."""
     _times: Nanoseconds
     """The times of all switches in the current window, ascending."""
@@ -99,8 +99,8 @@ class Switching(Availability):
         upcoming = self._next[self._next < self.NEVER]
         rank = min(len(upcoming), max(1024, len(upcoming) // 8)) - 1
         end = np.partition(upcoming, rank)[rank] if len(upcoming) else -1  # -1: the window is empty
-        if self._fedsim_window is not None:
-            end = min(int(end), int(self._next.min()) + self._fedsim_window)
+        if self._online_window is not None:
+            end = min(int(end), int(self._next.min()) + self._online_window)
         times, clients = [np.empty(0, dtype=np.int64)], [np.empty(0, dtype=np.int64)]
         due = np.flatnonzero(self._next <= end)
         while len(due):  # clients may switch several times in a window
@@ -129,9 +129,9 @@ class Cyclic(Switching):
         groups: number of groups that take turns, in place of offline_time; None for random phases.
     """
 
-    _fedsim_slot: str | None = None
-    _fedsim_groups: int | None = None
-    _fedsim_cycle: _CycleOfRounds | None = None
+    _slot_unit: str | None = None
+    _turn_groups: int | None = None
+    _cycle_of_rounds: _CycleOfRounds | None = None
 
     def __init__(
         self,
@@ -161,44 +161,44 @@ class Cyclic(Switching):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        if self._fedsim_groups:
+        if self._turn_groups:
             return {"availability.offline_time": "with availability.groups, as the other turns set the time offline"}
         return {}
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         _check_lengths(self, clients)
-        if (groups := self._fedsim_groups) and groups > clients:
+        if (groups := self._turn_groups) and groups > clients:
             raise ConfigError(f"availability.groups={groups}: must be at most clients={clients}")
-        if not self._fedsim_slot:
+        if not self._slot_unit:
             super().prepare(clients, randomness)
             return
         if (type(self).first_switches, type(self).durations) != (Cyclic.first_switches, Cyclic.durations):
             raise ConfigError(f"availability.slot=round: {type(self).__name__} switches by the clock; subclass Slotted")
-        self._fedsim_cycle = _CycleOfRounds(self.online_time, self.offline_time, groups)
-        self._fedsim_cycle.prepare(clients, randomness)
-        self.online = self._fedsim_cycle.online  # the same array, which the cycle changes in place
+        self._cycle_of_rounds = _CycleOfRounds(self.online_time, self.offline_time, groups)
+        self._cycle_of_rounds.prepare(clients, randomness)
+        self.online = self._cycle_of_rounds.online  # the same array, which the cycle changes in place
 
     @override
     def next_change(self) -> int | None:
-        return None if self._fedsim_cycle else super().next_change()
+        return None if self._cycle_of_rounds else super().next_change()
 
     @override
     def advance(self, now: int) -> Change:
-        return self._fedsim_cycle.advance(now) if self._fedsim_cycle else super().advance(now)
+        return self._cycle_of_rounds.advance(now) if self._cycle_of_rounds else super().advance(now)
 
     @override
-    def _fedsim_slots(self) -> Availability:
-        return self._fedsim_cycle or self
+    def _with_drawn_slots(self) -> Availability:
+        return self._cycle_of_rounds or self
 
     @override
     def first_switches(self, ids: Ids) -> tuple[States, Nanoseconds]:
-        if self._fedsim_groups == 1:
+        if self._turn_groups == 1:
             return np.ones(len(ids), dtype=np.bool_), np.full(len(ids), self.NEVER)
         cycle = self._online_ns + self._offline_ns
         if np.ndim(cycle):
-            self._fedsim_window = CYCLES_PER_WINDOW * int(np.min(cycle))
-        position = _start_of_cycle(self._randomness, ids, self._online_ns, cycle, self._fedsim_groups)
+            self._online_window = CYCLES_PER_WINDOW * int(np.min(cycle))
+        position = _start_of_cycle(self._randomness, ids, self._online_ns, cycle, self._turn_groups)
         online = position < self._online_ns
         return online, np.where(online, self._online_ns, cycle) - position
 
@@ -281,7 +281,7 @@ class Markov(Availability):
         return self._chain.advance(now)
 
     @override
-    def _fedsim_slots(self) -> Availability:
+    def _with_drawn_slots(self) -> Availability:
         return self._chain
 
 
@@ -293,7 +293,7 @@ class _ContinuousMarkov(Switching):
     def first_switches(self, ids: Ids) -> tuple[States, Nanoseconds]:
         cycle = self.online_time + self.offline_time
         if np.ndim(cycle):
-            self._fedsim_window = CYCLES_PER_WINDOW * to_ns(float(np.min(cycle)))
+            self._online_window = CYCLES_PER_WINDOW * to_ns(float(np.min(cycle)))
         online = self._randomness("availability.start", ids).uniform() <= self.online_time / cycle
         # Exponential durations have no memory: the rest of a stay after time 0 has the distribution of a whole stay.
         return online, self.durations(ids, np.zeros_like(ids), online)

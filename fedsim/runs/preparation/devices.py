@@ -66,12 +66,12 @@ def name_clients(problem: Problem, system: System, strategy: Strategy, clients: 
 def _files(partition: Any, topology: Any, system: System, clients: int) -> Iterator[_File]:
     """Yield the files that have an entry for each client. The first with a set of names decides their order."""
     if isinstance(partition, PartitionFile):
-        yield _File(f"partition.path={partition.path}", partition, partition._fedsim_clients())
-    graph = topology._fedsim_graph if isinstance(topology, EdgeFile) else topology
+        yield _File(f"partition.path={partition.path}", partition, partition._client_names_in_file())
+    graph = topology._loaded_graph if isinstance(topology, EdgeFile) else topology
     if isinstance(graph, Graph):
         yield _File(graph._where, topology, in_order(graph._nodes))
     elif isinstance(topology, EdgeFile):
-        yield _File(f"topology.path={topology.path}", topology, topology._fedsim_nodes(clients))
+        yield _File(f"topology.path={topology.path}", topology, topology._node_names_for(clients))
     for group in "compute", "network", "availability":
         if isinstance(model := getattr(system, group), _Matching) and model.match in (True, "name"):
             yield _File(f"{group}.path={model.path}", model, tuple(load_trace(model.path).names or ()))

@@ -277,7 +277,7 @@ def _updates(sim: Simulation) -> Need:
 def _update_copies(sim: Simulation) -> int:
     """Return how many times the size of an update the server needs while it aggregates."""
     is_robust = isinstance(sim.strategy.aggregator, RobustRule)
-    return ROBUST_COPIES if is_robust else getattr(sim.strategy, "_fedsim_update_copies", 1)
+    return ROBUST_COPIES if is_robust else getattr(sim.strategy, "_update_copies", 1)
 
 
 def _update_bytes(sim: Simulation) -> int:

@@ -45,7 +45,7 @@ def _files_of(config: Mapping[str, Any], part: Any) -> Iterator[tuple[str, str, 
     elif isinstance(path, str | Path) and os.path.isfile(file := os.path.expanduser(path)):
         yield f"{group}.path", file_sha256(Path(file)), path
     if isinstance(part, PartitionFile):  # its sha256 lacks the names, and must stay that of stored runs
-        yield "partition.names", content_sha256(part._fedsim_clients()), path
+        yield "partition.names", content_sha256(part._client_names_in_file()), path
     if isinstance(source := server_source(part), str):
         yield "problem.server_examples", _path_sha256(Path(source)), source
 

@@ -72,9 +72,9 @@ def _data_traits(problem: LabelledProblem) -> dict[str, Any]:
     traits: dict[str, Any] = {}
     if entry := problem._data_use.entry:
         traits["data_use"] = entry
-    if examples := problem._fedsim_examples:
+    if examples := problem._examples_sha256:
         traits[EXAMPLES] = examples
-    if labels := problem._fedsim_labels:
+    if labels := problem._labels_sha256:
         traits[LABELS] = labels.split()
     return traits
 

@@ -39,7 +39,7 @@ class CheckpointPacing:
         self._shares.append((ended - began) / max(ended - self._last_end, 1e-9))
         self._last_end = ended
         seconds, share = self._schedule.seconds, median(self._shares)
-        if self._schedule._fedsim_is_auto and seconds == USUAL_SECONDS:  # a program may have assigned another number
+        if self._schedule._seconds_are_auto and seconds == USUAL_SECONDS:  # a program may have assigned another number
             usual = median(self._durations)
             pause = min(PAUSE_FACTOR * usual, LONGEST_PAUSE)
             if pause > USUAL_SECONDS:

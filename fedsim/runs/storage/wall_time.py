@@ -14,7 +14,7 @@ def wall_time_line(sim: Simulation) -> str:
     """Return the line for the time since the run began or was resumed."""
     seconds = sim.stopwatch.seconds()
     total = sum(seconds.values())
-    workers, trained, delay, start = sim.pool._fedsim_worker_times()
+    workers, trained, delay, start = sim.pool._worker_times()
     delay = min(delay, seconds["evaluation"])  # an observer may have evaluated, too
     seconds["training"] += delay
     seconds["evaluation"] -= delay

@@ -1,1 +1,0 @@
-"""Classes and functions of the first release that have no direct successor. :mod:`fedsim.legacy` leads to them."""
