@@ -2,3 +2,7 @@
 
 __version__ = "0.14.0"
 """The version of this distribution."""
+
+FORMAT = 3
+"""The format of the files that this release writes. Raise it with every change of their shape, and add a step to
+:mod:`fedsim.formats`."""

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from fedsim.communication.privacy import Releases, composed_epsilon, epsilon
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.encoding import EARLIER
@@ -18,9 +14,8 @@ from fedsim.data.loading import as_source
 from fedsim.data.partitions import Iid
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.pretrained.recorded import at_image_size, at_rules, rules_of
+from fedsim.problems.recorded_model import at_image_size, at_rules, rules_of
 from fedsim.problems.scoring.model_interface import ModelInterface
-from fedsim.runs.guarantee import Guarantee
 from fedsim.runs.trained.saved_encoding import Saved, saved_of
 from fedsim.runs.trained.stored_parts import build_part, section_of
 from fedsim.runs.trained.trained_model import _seed, is_parity
@@ -73,18 +68,3 @@ def saved_from_data(
     is_personal = settings.get("private", "none") != "none" or settings.get("buffers") == "local"
     changes = {"is_personal": is_personal, "has_user_loss": isinstance(settings.get("loss"), Mapping)}
     return saved._replace(interface=saved.interface and replace(saved.interface, **changes))  # type: ignore[arg-type]
-
-
-def releases_of(run: Any, guarantee: Guarantee) -> Releases:
-    """Return the releases that give the epsilon of a run of fedsim 0.2, which has not recorded them."""
-    noise = guarantee.noise_multiplier / (2 if guarantee.neighbours == "replace" else 1)
-    low, high = 0, 2**40
-    while low < high:
-        middle = (low + high) // 2
-        is_less = epsilon(middle, noise, guarantee.delta) < guarantee.epsilon * (1 - 1e-9)
-        low, high = (middle + 1, high) if is_less else (low, middle)
-    rate = min(1.0, run.config["cohort"] / max(1, int(np.count_nonzero(run.clients["samples"]))))
-    for releases in (Releases(low, noise, 1.0), Releases(run.summary["version"], noise, rate)):
-        if math.isclose(composed_epsilon([releases], guarantee.delta), guarantee.epsilon, rel_tol=1e-9):
-            return releases
-    raise ValueError("no releases give this epsilon")

@@ -22,7 +22,7 @@ from fedsim.plots.theme import font_size, magnification
 
 __all__: list[str] = []
 
-_NOTE = "_note_special_case"
+_NOTE = "_note"
 """The label of the artist that is a note. Legends skip it because of the underscore."""
 
 _COMPACT: dict[str, Any] = {

@@ -321,7 +321,7 @@ class BaseReport(ABC):
         texts = {"report.csv": self.text("csv"), "report.md": self._markdown(), RANKING_FILE: self._ranking_csv()}
         if is_output(folder, SEEDS_FILE) or not os.path.lexists(folder / SEEDS_FILE):
             texts[SEEDS_FILE] = seeds_csv(self._outcomes, self.claims)
-        else:  # before 0.13.0 the name was free, also with `overwrite`
+        else:
             print_warning(f"{folder / SEEDS_FILE}: is not fedsim's, or was edited, so it is kept; rename it")
         if self.claims:
             texts[CLAIMS_FILE] = claims_csv(self.claims)

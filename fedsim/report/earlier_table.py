@@ -50,7 +50,4 @@ def _same_table(folder: Path, make_table: Callable[..., ResultsTable]) -> Result
     with contextlib.suppress(OSError, ValueError, TypeError, AttributeError, ConfigError):  # the file may be damaged
         if stated := read_text(folder / STD_FILES["latex"]).partition(f"\n{ARGUMENTS}")[2]:
             return make_table(**json.loads(stated.partition("\n")[0]))
-        # Up to 0.10.0, the file had no arguments. Equal numbers and headings show that they were the defaults.
-        if (table := make_table()).text("csv") == read_text(folder / STD_FILES["csv"]):
-            return table
     return None

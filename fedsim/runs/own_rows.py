@@ -61,7 +61,7 @@ def only_validates(run: Run) -> bool:
 
 def own_results(run: Run, metric: str, is_client_test: bool) -> pd.DataFrame | None:
     """Return a row for each client of a run with sites, with the final metric on its own rows; None without one."""
-    if is_client_test or is_evaluated_at_sites(run):  # releases before 0.3.0 have no personal_NAME
+    if is_client_test or is_evaluated_at_sites(run):
         clients = run.clients
         if only_validates(run):
             clients = clients.rename(columns=lambda name: re.sub("^(own_)?val_", r"\1", name))

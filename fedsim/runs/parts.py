@@ -3,9 +3,9 @@
 The identity hashes their code, checkpoints may contain their classes, sweeps compare them with those of stored runs,
 and ``fedsim resume`` checks the code that their settings name.
 
-A new part needs a row in ``PARTS``, its choices in ``conf/GROUP/``, its default in ``conf/config.yaml`` and in
-``OLD_BEHAVIOUR`` of ``legacy/migrations.py``, and an argument and attribute of its owner, such as ``System``. A
-part of the run itself or of the channel also needs one in ``simulate``, ``Setup`` and ``Assembly``.
+A new part needs a row in ``PARTS``, its choices in ``conf/GROUP/``, its default in ``conf/config.yaml``, and an
+argument and attribute of its owner, such as ``System``. A part of the run itself or of the channel also needs one in
+``simulate``, ``Setup`` and ``Assembly``.
 """
 
 from __future__ import annotations
@@ -17,11 +17,9 @@ from itertools import islice
 from types import FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 
+from fedsim.core.config_hash import EXECUTION_KEYS as EXECUTION_KEYS
 from fedsim.core.introspection import attributes_of, is_fedsim, is_users
 from fedsim.core.torch_optimizers import TORCH_OPTIMIZER, torch_optimizers
-
-EXECUTION_KEYS = ("out", "overwrite", "pool", "checkpoint", "tracker")
-"""Configuration keys that do not affect the results, but only how a run is executed and where it is written."""
 
 
 class PartPlace(NamedTuple):

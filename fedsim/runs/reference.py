@@ -19,7 +19,7 @@ REFERENCES = ("fedsim.strategies.centralized.Centralized", "fedsim.strategies.lo
 def reference_of(run: Run | Mapping[str, Any]) -> str | None:
     """Return the entry of ``REFERENCES`` that a run, or a configuration, is like; None if it is no reference.
 
-    Manifests record this since 0.3.0. For other runs the class of the strategy decides.
+    The manifest of a run knows this of subclasses, too. Otherwise the class of the strategy decides.
     """
     if isinstance(run, Run) and "reference" in run.manifest:
         return dict(zip(("pooled", "separate"), REFERENCES, strict=True)).get(str(run.manifest["reference"]))

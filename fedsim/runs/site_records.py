@@ -48,7 +48,7 @@ class SiteRecord:
 
 
 def site_records(summary: Mapping[str, Any]) -> list[SiteRecord]:
-    """Return the records in a summary; none for a simulation, a run before 0.7, or a damaged entry."""
+    """Return the records in a summary; none for a simulation or a damaged entry."""
     kinds = {name: type(default) for name, default in vars(SiteRecord(0)).items()}
     try:
         return [SiteRecord(**{name: kind(each[name]) for name, kind in kinds.items()}) for each in summary[SITES]]

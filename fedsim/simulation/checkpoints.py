@@ -80,8 +80,8 @@ class RestorableRun(AccountedRun):
         for name in SAVED:
             setattr(self, name, snapshot[name])
         self.accepted = snapshot["accepted"]
-        self.special_cases = set(snapshot.get("special_cases", ()))
-        self.read_round_limit = snapshot.get("read_round_limit", True)
+        self.special_cases = set(snapshot["special_cases"])
+        self.read_round_limit = snapshot["read_round_limit"]
         self.queue.restore(snapshot["queue"])
         self.tasks.restore(snapshot["tasks"], events)
         self.links.restore(snapshot["links"], links)
@@ -101,7 +101,7 @@ class RestorableRun(AccountedRun):
                 object.__setattr__(part, name, value)
         self._started = True
         self._checks.after_restore(self)
-        self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"].get("rule_changes"))
+        self.tasks.preparation.rule_changes.restore(self, snapshot["tasks"]["rule_changes"])
         self.accounts.restore(self, snapshot)
         if self.stopped in vars(self.limits):  # the run may have got other limits since
             self.stopped = None
@@ -121,5 +121,5 @@ class RestorableRun(AccountedRun):
         if getattr(self.problem, "private", None) == "head" and stored != self._private_names():
             raise ConfigError(
                 f"problem.private=head: the clients of this run have kept {', '.join(stored)}, but the model's output "
-                f"is made by {', '.join(self._private_names())}; it cannot be resumed, start again with overwrite=true"
+                f"is made by {', '.join(self._private_names())}; it cannot be resumed, start it again with another out"
             )

@@ -20,8 +20,6 @@ class Attributes(NamedTuple):
     """The paths of settings, each with the path of the number that the method computes with."""
     scales_state: tuple[tuple[str, str], ...] = ()
     """The paths of numbers on which stored state depends, each with the consequence of a change during a run."""
-    reads_rate: bool = False
-    """Whether the server computes with ``Synchronous.rate``."""
     steps_along_gradients: str = ""
     """The method in which the server steps along mean gradients, which a schedule of the local rate does not scale."""
 
@@ -46,7 +44,7 @@ _BY_CLASS = {
     ),
     "fedsim.strategies.fedau.FedAU": Attributes(state=("estimates",), acts_through=(("cutoff", "estimates.cutoff"),)),
     "fedsim.strategies.fedavg_m.FedAvgMomentum": Attributes(
-        state=("momentum",), acts_through=(("beta", "jobs.train.beta"),), reads_rate=True
+        state=("momentum",), acts_through=(("beta", "jobs.train.beta"),)
     ),
     "fedsim.strategies.fedavg_m.FedAvgMomentumVR": Attributes(state=("gamma",)),
     "fedsim.strategies.fedbuff.FedBuff": Attributes(acts_through=(("buffer_size", "K"),)),
@@ -60,15 +58,13 @@ _BY_CLASS = {
             ("jobs.train.alpha", "the clients' corrections alpha h_i change by the same factor, unlike in the paper"),
         ),
     ),
-    "fedsim.strategies.fednova.FedNova": Attributes(reads_rate=True),
     "fedsim.strategies.fedpca.FedPE": Attributes(
         scales_state=(("jobs.train.penalty", "the server's mean keeps terms with the old value, and stays biased"),)
     ),
-    "fedsim.strategies.mifa.FedVARP": Attributes(reads_rate=True),
     "fedsim.strategies.onebit_adam.OneBitAdam": Attributes(steps_along_gradients="aggregate"),
     "fedsim.strategies.scaffold.Scaffold": Attributes(state=("control",)),
     "fedsim.strategies.scaffold_m.ScaffoldMomentum": Attributes(
-        state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta")), reads_rate=True
+        state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta"))
     ),
     "fedsim.strategies.scaffold_m.ScaffoldMomentumVR": Attributes(state=("gamma",)),
 }

@@ -11,9 +11,8 @@ from typing_extensions import override
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.errors import ConfigError
 from fedsim.core.shortcuts import ending_override
-from fedsim.core.special_cases import LARGER_ROUND, RATE_AFTER_DRAW
+from fedsim.core.special_cases import LARGER_ROUND
 from fedsim.simulation.accounts import Account, AccountedRun
-from fedsim.simulation.method_attributes import attributes_by_base
 from fedsim.simulation.tasks import LiveTask
 from fedsim.strategy import Synchronous
 from fedsim.strategy.synchronous import StartedRound
@@ -44,8 +43,6 @@ class OwnRounds(Account):
         round = strategy._start_dispatched_round(sim, {task.id: task.client for task in sim.open_tasks()})
         if round is None:
             return
-        if round.has_new_rate and any(each.reads_rate for each in attributes_by_base(strategy).values()):
-            sim.special_cases.add(RATE_AFTER_DRAW)
         if round.needed_updates > len(round.drawn):
             sim.special_cases.add(LARGER_ROUND)
         if sim.round == sim.limits.rounds:

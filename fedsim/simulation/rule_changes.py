@@ -19,7 +19,6 @@ from fedsim.client.numbers import (
     PLANNED,
     Number,
     Numbers,
-    changes_admm_penalty,
     check_numbers,
     is_changeable,
     unplanned,
@@ -31,7 +30,6 @@ from fedsim.core.descriptions import SCALARS, dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.evidence import evidence_in
 from fedsim.core.randomness import needs_seeding
-from fedsim.core.special_cases import CHANGED_PENALTY
 from fedsim.simulation.state import RunState
 from fedsim.simulation.submodels import job_of
 from fedsim.strategy import Strategy
@@ -117,23 +115,14 @@ class RuleChanges:
         changes = {job: _differences(self._first_numbers[job], _numbers(strategy.jobs[job])) for job in jobs}
         return {"has_changed": self.has_changed, "changes": changes}
 
-    def restore(self, sim: RunState, snapshot: dict[str, Any] | None) -> None:
-        """Go on after the strategy was restored. Checkpoints before 0.7.0 have no such snapshot."""
-        if snapshot is not None:
-            self.has_changed = snapshot["has_changed"]
-            for job, changes in snapshot["changes"].items():  # those of an observer are in no other part
-                rule = sim.strategy.jobs[job]
-                for name, value in _differences(_numbers(rule), changes).items():
-                    if is_changeable(name, value):
-                        setattr(rule, name, value)
-            return
-        self.update(sim)
-        for name, value in (each for numbers in self.numbers.values() for each in unplanned(numbers)):
-            sim.announce(
-                f"local.{name}={value}: before fedsim 0.7.0, the clients did not get this change of the local rule; "
-                "they do from now on, so repeat the run for a correct result",
-                "changes of a local rule before a resume",
-            )
+    def restore(self, sim: RunState, snapshot: dict[str, Any]) -> None:
+        """Go on after the strategy was restored."""
+        self.has_changed = snapshot["has_changed"]
+        for job, changes in snapshot["changes"].items():  # those of an observer are in no other part
+            rule = sim.strategy.jobs[job]
+            for name, value in _differences(_numbers(rule), changes).items():
+                if is_changeable(name, value):
+                    setattr(rule, name, value)
 
     def first_rules(self) -> list[LocalSGD]:
         """Return the rules as they were before the run."""
@@ -166,8 +155,6 @@ class RuleChanges:
                     sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
         if unplanned(numbers):
             self.has_changed = True
-            if changes_admm_penalty(rule, numbers):
-                sim.special_cases.add(CHANGED_PENALTY)
             try:
                 check_numbers(self._first[job], numbers)
             except ConfigError as error:

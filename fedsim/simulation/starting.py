@@ -21,7 +21,6 @@ from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
 from fedsim.core.errors import SimulationError
 from fedsim.core.randomness import Randomness
-from fedsim.core.special_cases import LOWERED_STEPS
 from fedsim.core.vectors import same_bits
 from fedsim.devices import System
 from fedsim.problems.architectures import architectures_of, part_of_job, trains_part
@@ -51,15 +50,12 @@ def untrained_payload(rule: LocalSGD, task: TaskInput, randomness: Randomness) -
 def log_made_steps(sim: RunState, task: LiveTask, steps: int) -> None:
     """Replace the planned steps and examples of a task by those that its local rule has made."""
     rule = sim.strategy.jobs[task.arguments.job]
-    if steps < task.steps:
-        if not rule.trains_at_dispatch:
-            sim.announce(
-                f"{type(rule).__name__} has lowered ctx.steps, but its tasks take the time of all planned steps; set "
-                "trains_at_dispatch = True in its class",
-                "lowered steps that take time",
-            )
-        if not (rule.trains_at_dispatch and rule.redefines(LocalSGD, "one_step")):  # these were always followed
-            sim.special_cases.add(LOWERED_STEPS)
+    if steps < task.steps and not rule.trains_at_dispatch:
+        sim.announce(
+            f"{type(rule).__name__} has lowered ctx.steps, but its tasks take the time of all planned steps; set "
+            "trains_at_dispatch = True in its class",
+            "lowered steps that take time",
+        )
     task.steps = steps
     task.samples = rule.examples(np.array([steps]), sim.samples[[task.client]]).item()
 

@@ -16,7 +16,6 @@ from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_choice
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.shortcuts import Override, ending_override
-from fedsim.core.special_cases import AWAITED_GOSSIP
 from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
 from fedsim.topology import Ring, Topology
@@ -186,12 +185,7 @@ class Peers(Strategy):
 
     def awaits_tasks_or_gossip(self, fed: Federation) -> bool:
         """Return whether a task or a gossip step is under way, or ``mixing`` holds the round."""
-        if fed.in_flight or self.mixing:
-            return True
-        if fed.exchanges_in_flight:
-            fed._note_special_case(AWAITED_GOSSIP)
-            return True
-        return False
+        return bool(fed.in_flight or self.mixing or fed.exchanges_in_flight)
 
     @override
     def on_reply(self, fed: Federation, reply: Reply) -> None:

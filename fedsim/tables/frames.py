@@ -14,7 +14,7 @@ from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs import Run, print_warning, readable
 from fedsim.runs.grouping.groups import Groups, as_groups, prefer_finished
 from fedsim.runs.reference import is_reference
-from fedsim.runs.settings import flat_settings, settings_view
+from fedsim.runs.settings import flat_settings
 from fedsim.tables.columns import (
     PREFIX,
     Columns,
@@ -144,7 +144,7 @@ class Frames:
             return values
         if key in self.own_table:
             return self.own_table[key].tolist()
-        known = {name for run in self.runs for name in (*run.settings, *flat_settings(settings_view(run.config)))}
+        known = {name for run in self.runs for name in (*run.settings, *flat_settings(run.config))}
         if key not in known:
             names = {name for name in known if name.endswith(f".{key}")} or {*known, *self.own_table}
             raise ConfigError(f"{key}: is no setting or column of these runs, {suggest(key, names)}")

@@ -24,13 +24,13 @@ import fedsim
 from fedsim.communication.compression import TopK
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.configuration.compose import compose_run
+from fedsim.core.config_hash import config_sha256
 from fedsim.core.randomness import Randomness
 from fedsim.data import Iid
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.local_rules.sam import SAM
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
-from fedsim.runs.provenance.identity import config_sha256
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.moon import Moon

@@ -14,6 +14,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
+from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import ConfigError
 from fedsim.devices import Energy, Faults
 from fedsim.devices.availability import Markov
@@ -21,7 +22,6 @@ from fedsim.devices.compute import ConstantCompute
 from fedsim.devices.costs import Radio
 from fedsim.devices.network import ConstantNetwork, NoNetwork
 from fedsim.report import make_report
-from fedsim.runs.provenance.identity import config_sha256
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.simulation.selection import PowerOfChoice
 from fedsim.strategies.dpsgd import DPSGD

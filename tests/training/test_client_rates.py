@@ -17,10 +17,10 @@ from support.small_runs import flat, small
 import fedsim
 from fedsim import ConfigError, LocalSGD
 from fedsim.configuration.constructors import build
+from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import ListForNumberError
 from fedsim.optimizers import CosineDecay, ExponentialDecay, LinearDecay, RefinedDecay, RexDecay, Schedule, StepDecay
 from fedsim.runs.provenance.code.digest import Digest
-from fedsim.runs.provenance.identity import config_sha256
 from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentum

@@ -14,10 +14,10 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import BatchSampler
 
 import fedsim
+from fedsim.core.config_hash import config_sha256
 from fedsim.core.randomness import Randomness
 from fedsim.local_rules import Curriculum
 from fedsim.problems.classification import Classification
-from fedsim.runs.provenance.identity import config_sha256
 from fedsim.strategies.fedamd import FedAMD
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput

@@ -10,7 +10,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.warning_kinds import about, with_plain_texts
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.groups import Groups, distinctions
-from fedsim.runs.grouping.labels import own_mark, present_label
+from fedsim.runs.grouping.labels import own_mark
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.loading import Warn
 from fedsim.runs.parts import METHOD_PARTS
@@ -54,8 +54,8 @@ def _matching_baselines(groups: Groups, name: str, warn: Warn) -> dict[str, str]
 
     Arguments and errors are those of :func:`find_baselines`.
     """
-    if (whole := present_label(groups, name)) in groups:
-        return dict.fromkeys(groups, whole)
+    if name in groups:
+        return dict.fromkeys(groups, name)
     settings = distinctions(groups)  # for each group the settings in which the groups differ
     baselines = _groups_of_strategy(groups, settings, name)
     # A reference has its own budget, which is no other condition.

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from fedsim.core.directions import DIRECTIONS, direction
+from fedsim.core.directions import DIRECTIONS
 from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
-from fedsim.runs import Run, main_metric
+from fedsim.runs import Run
 from fedsim.runs.results import Floats
 
 
@@ -50,26 +50,6 @@ def late_rows(run: Run, column: str) -> np.ndarray:
     times = run.column("time")[rows]
     # An evaluation at exactly four fifths is left out, however the product is rounded.
     return np.compress(times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1]), rows)
-
-
-def reversed_metrics(run: Run) -> list[str]:
-    """Return the metrics whose direction a run has taken the wrong way round, as fedsim 0.1.0 did for ``top1_error``.
-
-    Such a run has stopped at a target that it had not reached, or has stored its best clients as the worst.
-    """
-    ends = {str(name): float(run.column(name)[-1]) for name in run.history.columns if run.has_metric(name)}
-    # Pairs of a metric and a bound that its last value must reach.
-    bounds = [(name, ends[f"{name}_worst"]) for name in ends if f"{name}_worst" in ends]
-    level, name = run.setting("target"), f"val_{main_metric(ends)}"
-    if run.summary.get("stopped") == "target" and isinstance(level, (int, float)) and name in ends:
-        bounds.append((name, level))
-    signs = {"larger": 1, "smaller": -1, None: 0}
-    return [
-        name
-        for name, bound in bounds
-        if signs[direction(name, stated_directions(run))] * (bound - ends[name]) > 0
-        and not math.isclose(bound, ends[name], rel_tol=1e-6)
-    ]
 
 
 def mean_or_nan(values: Iterable[float]) -> float:

@@ -325,7 +325,7 @@ def _add_results(sites: dict[str, Site], table: pd.DataFrame, metric: str, label
     rows = table["test_samples"].tolist()
     units, lists = list(table.get("test_groups", rows)), list(table.get(f"jackknife_{metric}", [()] * len(rows)))
     if run.setting("data.group") is not None and "test_groups" not in table:
-        lists = [()] * len(rows)  # release 0.3.0 has left out rows, and not groups
+        lists = [()] * len(rows)  # such a jackknife has left out rows, and not groups
     constants = list(table.get(f"constant_{metric}", [math.nan] * len(rows)))
     for at, (site, value) in enumerate(zip(_named(sites, table), table[metric], strict=True)):
         site.sizes.setdefault(fold, []).append((rows[at], units[at]))

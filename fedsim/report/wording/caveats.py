@@ -13,15 +13,14 @@ from fedsim.core.warning_kinds import Warned, about
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
 from fedsim.report.computed.measures import COSTS, WORDS
-from fedsim.report.computed.run_metrics import late_rows, reversed_metrics
+from fedsim.report.computed.run_metrics import late_rows
 from fedsim.report.computed.targets import Target, first_reaching
 from fedsim.report.wording.conditions import unpriced_work
 from fedsim.report.wording.data_use import data_use_warnings
 from fedsim.runs import Run
-from fedsim.runs.grouping.corrections import began_in, correction_warnings
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
-from fedsim.runs.grouping.origins import named_groups
+from fedsim.runs.grouping.origins import named_groups, release_warnings
 from fedsim.runs.limits import cut_short
 from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites, may_train_on_test_set
 from fedsim.runs.site_records import IF_NOT_TRAINED, NO_SITE_EVALUATES, named_clients, site_records, site_warnings
@@ -44,16 +43,9 @@ def run_warnings(groups: Groups) -> list[str]:
                 affected[line][label] = None
             if (fold := fold_of(run)) and run.clock != "wall" and run.guarantee is not None:
                 affected[_spent_by_folds(fold[1])][label] = None
-            # Later formats store the directions that a problem has stated.
-            if run.manifest.get("format", 1) in (0, 1) and (names := reversed_metrics(run)):
-                line = (
-                    f"an earlier fedsim took the direction of {', '.join(names)} the wrong way round, so the target "
-                    "and the columns *_worst of its runs are wrong; run them again"
-                )
-                affected[line][label] = None
     lines: list[str] = [about(named_groups(list(labels)), line) for line, labels in affected.items()]
     lines += [*_pooled_warnings(groups), *data_use_warnings(groups)]
-    return [*data_findings(groups), *lines, *unpriced_work(list(groups.values())), *correction_warnings(groups)]
+    return [*data_findings(groups), *lines, *unpriced_work(list(groups.values())), *release_warnings(groups)]
 
 
 def _of_bypasses(run: Run) -> list[str]:
@@ -63,13 +55,9 @@ def _of_bypasses(run: Run) -> list[str]:
 
 
 def _of_schedule(run: Run) -> Iterator[str]:
-    """Yield the run's warning that its schedule has missed the server's step. Earlier releases did not record it."""
+    """Yield the run's warning that its schedule has missed the server's step."""
     if isinstance(cases := run.summary.get(SPECIAL_CASES), list) and UNSCHEDULED_STEP in cases:
         yield UNSCHEDULED_WARNING
-    elif run.setting("strategy") in ("afa_cd", "afa_cs", "onebit_adam") and began_in(run) < (0, 10):
-        has_decay = run.setting("schedule") not in (None, "constant")
-        if has_decay or run.setting("schedule.warmup"):
-            yield UNSCHEDULED_WARNING
 
 
 def _of_determinism(run: Run) -> Iterator[str]:
@@ -77,12 +65,10 @@ def _of_determinism(run: Run) -> Iterator[str]:
     execution, changes = run.manifest.get("execution"), str(run.manifest.get("changed_on_resume"))
     if isinstance(cases := run.summary.get(SPECIAL_CASES), list) and NOT_DETERMINISTIC in cases:
         yield "not deterministic (an operation of torch on the GPU), so the same seed may give other results"
-    settings = {"deterministic": False}
-    if began_in(run) < (0, 8):
-        settings["fused_attention"] = True
-    for key, value in settings.items():
-        if (isinstance(execution, dict) and execution.get(key) is value) or f"'{key} {value} -> " in changes:
-            yield f"not deterministic (pool.{key}={str(value).lower()}), so the same seed may give other results"
+    if (
+        isinstance(execution, dict) and execution.get("deterministic") is False
+    ) or "'deterministic False -> " in changes:
+        yield "not deterministic (pool.deterministic=false), so the same seed may give other results"
 
 
 def _of_test_rows_and_sites(run: Run) -> Iterator[str]:

@@ -71,8 +71,7 @@ def _unequal_edges(runs: Sequence[Run]) -> Iterator[str]:
 
 
 def _unequal_batches(groups: Groups, firsts: Sequence[Run]) -> Iterator[str]:
-    rules = [run.setting("local") or {} for run in firsts]
-    sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
+    sizes = {str(run.setting("local.batch_size") or "all examples") for run in firsts if run.setting("local")}
     if len(sizes) > 1 and not _is_swept(groups, "local.batch_size"):
         line = f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size"
         yield Warned(line, "unequal batch sizes")

@@ -21,7 +21,7 @@ def data_use_warnings(groups: Groups) -> list[str]:
     """Return a line for each such difference between groups with the same kind of data."""
     alike: dict[str, dict[str, Run]] = defaultdict(dict)
     for label, runs in without_references(groups).items():
-        if use := _use(runs[0]):  # releases before 0.5.0 have not recorded it
+        if use := _use(runs[0]):
             alike[_text([str(runs[0].setting("data")), use.get("shape")])][label] = runs[0]
     return [line for runs in alike.values() for line in (*_unlike_scaling(runs), *_unlike_held_out(runs))]
 

@@ -15,7 +15,7 @@ from fedsim.runs.grouping.labels import is_within, strategy_name, unused_keys
 from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.grouping.run_values import UNSET, short_name
 from fedsim.runs.limits import LIMITS
-from fedsim.runs.settings import settings_view
+from fedsim.runs.settings import is_command, record_of
 
 PARTS = tuple(name for name in parts.PARTS if name not in parts.METHOD_PARTS or "local" in parts.with_owners(name))
 """The parts that a description names, in its order."""
@@ -60,7 +60,8 @@ def shared_table(groups: Groups) -> TextTable:
 
 def _description(run: Run) -> dict[str, tuple[str, list[str]]]:
     """Return the name and the settings of each part that has an effect."""
-    view, settings, unused = settings_view(run.config), comparable_settings([run])[0], unused_keys([run])
+    view = run.config if is_command(run.config) else record_of(run.manifest).settings
+    settings, unused = comparable_settings([run])[0], unused_keys([run])
     found: dict[str, tuple[str, list[str]]] = {}
     found |= {key: (str(view[key]), []) for key in ("clients", "cohort") if key in view}
     for part in PARTS:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.results import Run
-from fedsim.runs.settings import SETTINGS, is_within, record_of
+from fedsim.runs.settings import is_within, record_of
 
 
 class Evidence(NamedTuple):
@@ -50,7 +50,7 @@ def differing(runs: Sequence[Evidence]) -> dict[str, list[str | None]]:
         return {}
     keys = dict.fromkeys(key for each in runs for key in each.values)
     columns = {key: [repr(each.values[key]) if key in each.values else None for each in runs] for key in keys}
-    unknown = {None} if any(SETTINGS not in each.run.manifest for each in runs) else set()  # an earlier release
+    unknown = {None} if any(record_of(each.run.manifest).is_partial for each in runs) else set()
     return {key: column for key, column in columns.items() if len(set(column) - unknown) > 1}
 
 
@@ -65,7 +65,7 @@ def without_copies(columns: dict[str, list[str | None]]) -> list[str]:
 def without_outputs(columns: dict[str, list[str | None]], runs: Sequence[Run]) -> dict[str, list[str | None]]:
     """Return the columns without each run's own folder, and without the results that earlier runs had stored."""
     folders = [Path(str(run.config.get("out"))) for run in runs]
-    grown = {key for run in runs if (record := record_of(run.manifest)) for key in record.grown}
+    grown = {key for run in runs for key in record_of(run.manifest).grown}
     return {
         key: column
         for key, column in columns.items()

@@ -47,7 +47,7 @@ from fedsim.runs.grouping.stored_study import contents_of, runs_in
 from fedsim.runs.loading import Warn, print_warning, readable
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats, Run
-from fedsim.runs.settings import is_from_python
+from fedsim.runs.settings import is_command
 
 Source = str | os.PathLike[str] | Run
 """A run directory, a folder with runs, or a :class:`~fedsim.Run`."""
@@ -210,7 +210,7 @@ def _labelled(groups: Sequence[list[Run]], compared: _Compared) -> dict[str, lis
     settings = [compared[runs[0]][0] for runs in groups]
     for runs in groups:  # the first run names the method, and only the command line has the names of presets
         if len({str(run.manifest.get("strategy")) for run in runs}) > 1:
-            runs.sort(key=lambda run: is_from_python(run.config))
+            runs.sort(key=lambda run: not is_command(run.config))
     return dict(zip(automatic_labels(groups, settings), groups, strict=True))
 
 
@@ -245,7 +245,7 @@ def _different_hashes(first: Run, second: Run) -> list[str]:
 
 def _is_repetition(first: Run, second: Run) -> bool:
     """Return whether two runs with the same settings and seed are the same. Objects may hide a difference."""
-    if not (is_from_python(first.config) or is_from_python(second.config)):
+    if is_command(first.config) and is_command(second.config):
         return True
     return not _different_hashes(first, second) and first.history.equals(second.history)
 

@@ -9,14 +9,14 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.runs.choice_names import class_text, included_strategies
+from fedsim.runs.choice_names import included_strategies
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.own_partitions import BY_SEED
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, ComparedSettings, short_name
 from fedsim.runs.pause_marks import pause_status
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Run
-from fedsim.runs.settings import flat_settings, is_from_python, record_of
+from fedsim.runs.settings import is_command, record_of
 from fedsim.runs.settings import is_within as is_within
 
 
@@ -35,7 +35,7 @@ def own_mark(run: Run) -> str:
 
 def group_name(run: Run) -> str:
     """Return the name that the user has given to a run's group; empty if there is none."""
-    return str(record.settings.get("group", "")) if (record := record_of(run.manifest)) else ""
+    return str(record_of(run.manifest).settings.get("group", ""))
 
 
 def automatic_labels(groups: Sequence[Sequence[Run]], settings: Sequence[ComparedSettings]) -> list[str]:
@@ -108,11 +108,11 @@ def _distinguishing_texts(
     circles = [_circles(key, run, own, parts) for run, own in zip(runs, settings, strict=True)]
     mixed = _mixed_circles(values, circles)
     # A part from Python is named as the command line names its class.
-    chosen = {value: run for value, run in zip(values, runs, strict=True) if not is_from_python(run.config)}
+    chosen = {value: run for value, run in zip(values, runs, strict=True) if is_command(run.config)}
     texts = {}
     for index, (run, own) in enumerate(zip(runs, settings, strict=True)):
         if not mixed.isdisjoint(circles[index]) and not is_within(key, unused[index]):
-            named = chosen.get(values[index], run) if is_from_python(run.config) and key != "strategy" else run
+            named = chosen.get(values[index], run) if not is_command(run.config) and key != "strategy" else run
             texts[index] = short_name(key, own, named) if key in parts else own.as_text(key)
     return texts
 
@@ -140,7 +140,7 @@ def _circles(key: str, run: Run, settings: ComparedSettings, parts: Collection[s
         parts: dotted keys of all parts that have a class.
     """
     names = key.split(".")
-    if is_from_python(run.config) and names[0] in parts and f"{names[0]}._target_" not in settings.values:
+    if not is_command(run.config) and names[0] in parts and f"{names[0]}._target_" not in settings.values:
         return []  # a run from Python lacks the parts that it has no use for
     owners = [".".join(names[:depth]) for depth in range(1, len(names))]  # "a" and "a.b" for the key "a.b.c"
     if key == DATA_HASH:  # it replaces a path, which is a setting of one of these parts
@@ -154,42 +154,8 @@ def _circles(key: str, run: Run, settings: ComparedSettings, parts: Collection[s
 
 def unused_keys(runs: Sequence[Run]) -> set[str]:
     """Return the keys of the settings and parts that have no effect in a group."""
-    for run in runs:
-        if isinstance(recorded := run.manifest.get("unused"), list):
-            return set(map(str, recorded))
-    # Earlier releases have not recorded them. Their tables show at least whether there were peers.
-    run = runs[0]
-    has_links = "links" in run.in_memory or (run.path is not None and (run.path / "links.parquet").exists())
-    return set() if run.has_metric("consensus") or has_links else {"topology"}
-
-
-def present_label(groups: Mapping[str, Sequence[Run]], label: str) -> str:
-    """Return the label of the group that a label of release 0.2.0 names; any other text is returned unchanged.
-
-    That release named runs from Python by their stored keys and classes: ``local.train.lr=0.1, server=plainstep``.
-    """
-    if label in groups or "=" not in label:
-        return label
-    pieces = re.split(r", (?=[\w.]+=)", label)
-    fitting = [
-        present
-        for present, runs in groups.items()
-        if any(all(piece in present.split(", ") or _is_stored(piece, run) for piece in pieces) for run in runs)
-    ]
-    is_of_python = any(is_from_python(run.config) for present in fitting for run in groups[present])
-    return fitting[0] if len(fitting) == 1 and is_of_python else label
-
-
-def _is_stored(piece: str, run: Run) -> bool:
-    """Return whether a run has stored a piece of a label, such as ``fedavg`` or ``local.train.lr=0.1``."""
-    name, is_setting, text = piece.partition("=")
-    if not is_setting:
-        return name == strategy_name(run)
-    stored = ComparedSettings(flat_settings(run.config), {}, {})
-    return any(
-        text in (stored.as_text(key), class_text(key, stored.as_text(f"{key}._target_"))) and text != UNSET
-        for key in (name, f"strategy.{name}")
-    )
+    recorded = runs[0].manifest.get("unused")
+    return set(map(str, recorded)) if isinstance(recorded, list) else set()
 
 
 def new_labels(groups: Mapping[str, Sequence[Run]], labels: Mapping[str, str]) -> dict[str, str]:
@@ -208,8 +174,7 @@ def new_labels(groups: Mapping[str, Sequence[Run]], labels: Mapping[str, str]) -
     for name, text in sorted(labels.items(), key=lambda each: each[0] in groups or "=" in each[0]):  # whole labels win
         if not isinstance(text, str) or not text.strip():
             raise ConfigError(f"label {name}={text}: needs a text after =")
-        whole = present_label(groups, name)
-        members = [whole] if whole in groups else [label for label in groups if strategies[label] == name]
+        members = [name] if name in groups else [label for label in groups if strategies[label] == name]
         if not members:
             known = dict.fromkeys([*groups, *strategies.values()])
             raise ConfigError(f"label {name}={text}: no such group or strategy, {suggest(name, known)}")
@@ -233,9 +198,7 @@ def parse_labels(words: Sequence[str], groups: Mapping[str, Sequence[Run]]) -> d
     labels: dict[str, str] = {}
     for word in words:
         sides = [word[:index] for index, letter in enumerate(word) if letter == "="]
-        name = max(
-            (each for each in sides if present_label(groups, each) in known), key=len, default="".join(sides[-1:])
-        )
+        name = max((each for each in sides if each in known), key=len, default="".join(sides[-1:]))
         if "=" not in word and len(groups) == 1:
             name = next(iter(groups))
         elif "=" not in word:

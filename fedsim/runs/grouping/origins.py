@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import combinations, product, starmap
 from typing import Any
 
+from fedsim.core import __version__
 from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.name_lists import shortened
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.release_keys import BEGUN_BY, FALSE_EPSILON
+from fedsim.core.warning_kinds import Warned, about
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH
@@ -21,7 +24,7 @@ from fedsim.runs.provenance.stored_files import (
     strategy_hashes,
 )
 from fedsim.runs.results import Run
-from fedsim.runs.settings import is_from_python
+from fedsim.runs.settings import is_command
 
 MAXIMUM_NAMED = 3
 """Maximum number of groups that a warning names."""
@@ -47,12 +50,26 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
         warnings.append(f"runs differ in the hub's commit of {name} ({commits}); set model.revision to one commit")
     warnings += _rewritten(all_runs)
     warnings += _version_warnings(groups, all_runs)
-    if mixed := [label for label, runs in groups.items() if _mixes_kinds_of_rounds(runs)]:
-        warnings.append(
-            f"{named_groups(mixed)}: the first release counted `cohort` updates as a round, and later ones count "
-            "the server's rounds; for equal work, set updates= instead of rounds="
-        )
     return warnings
+
+
+def release_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
+    """Return a line for each false epsilon and each change of release within a run, and one for earlier releases."""
+    labels: dict[str, dict[str, None]] = defaultdict(dict)
+    earlier: dict[str, None] = {}
+    for label, runs in groups.items():
+        for run in runs:
+            release = run.manifest.get("fedsim")
+            if FALSE_EPSILON in run.summary:
+                labels[f"epsilon is false: {run.summary[FALSE_EPSILON]}; make the runs again"][label] = None
+            if begun_by := run.manifest.get(BEGUN_BY):
+                verb = "finished" if run.finished else "continued"
+                labels[f"a run was begun by fedsim {begun_by}, and {verb} by fedsim {release}"][label] = None
+            if (begun_by or release) not in (None, __version__):
+                earlier[label] = None
+    if earlier:
+        labels["runs are from an earlier release; CHANGELOG.md lists the results that were corrected since"] = earlier
+    return [about(named_groups(list(each)), line) for line, each in labels.items()]
 
 
 def _version_warnings(groups: Mapping[str, Sequence[Run]], all_runs: Sequence[Run]) -> list[str]:
@@ -84,7 +101,7 @@ def _mixed_groups(groups: Mapping[str, Sequence[Run]]) -> dict[str, list[str]]:
 def _edited_files(groups: Mapping[str, Sequence[Run]], all_runs: Sequence[Run]) -> list[str]:
     """Return the user's files that differ within a group, or between runs of commands, and the edited strategies."""
     # A script that starts one method after the other is among the files of its runs, and differs on purpose.
-    of_commands = [run for run in all_runs if not is_from_python(run.config)]
+    of_commands = [run for run in all_runs if is_command(run.config)]
     names = {name for runs in (*groups.values(), of_commands) for name in _changed_own_files(runs)}
     first: dict[tuple[str, str], CodeVersion] = {}
     for run, role in product(all_runs, ("defining", "imported")):
@@ -149,16 +166,6 @@ def _changed_own_files(runs: Sequence[Run]) -> list[str]:
             if name != run.setting("data._target_"):  # the name of a program's data set depends on its position
                 versions.setdefault(name, set()).add(version)
     return [name for name, used in versions.items() if not all(starmap(CodeVersion.matches, combinations(used, 2)))]
-
-
-def _mixes_kinds_of_rounds(runs: Sequence[Run]) -> bool:
-    """Return whether there is a run of format 0, and a later one with other updates in as many rounds."""
-    later = [run for run in runs if "translated_from" not in run.manifest]
-    if len(later) in (0, len(runs)):
-        return False
-    first = next(run for run in runs if run not in later).totals
-    has_same_rounds = [run.totals for run in later if run.totals.get("round") == first.get("round")]
-    return any(each.get("updates") != first.get("updates") for each in has_same_rounds)
 
 
 def _differences(origins: Sequence[Mapping[str, Any]]) -> dict[str, str]:

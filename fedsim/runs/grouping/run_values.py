@@ -23,8 +23,6 @@ UNSET = "unset"
 DATA_HASH = "data_sha256"
 """Key of the hash of the data in a manifest."""
 
-DATA_PATHS = ("data.path", "problem.data.path")
-"""Keys of the path of the data; the second one is how runs from Python store it."""
 
 DEVICE_MODELS = ("compute", "network", "availability")
 """Parts that may read a trace from a file."""

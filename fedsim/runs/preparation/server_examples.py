@@ -24,7 +24,7 @@ from fedsim.problems.server_examples import Charge, ExamplesAtServer, server_sha
 from fedsim.problems.supervised import Supervised, evaluator_of
 from fedsim.problems.training_set import examples_of
 from fedsim.runs.preparation.example_files import read_examples
-from fedsim.runs.provenance.identity import settings_of
+from fedsim.runs.provenance.record import source_settings
 from fedsim.runs.trained.stored_parts import build_part
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import weakly
@@ -68,7 +68,7 @@ def _read(problem: Supervised, path: str) -> tuple[ExampleSet, str]:
             "give another file, or a share such as 0.1"
         )
     try:
-        data = read_examples(Path(path), settings_of(problem.data), encoding, build_part)
+        data = read_examples(Path(path), source_settings(problem.data), encoding, build_part)
     except ConfigError as error:
         why = str(error).replace("data.path=", "")  # the reader takes every file for the run's data
         inputs = _unlabelled(problem, path, why)

@@ -9,7 +9,7 @@ __all__: list[str] = []
 
 BASE_DATA = "base_data"
 """Key of an identity whose problem extends the ``prepare`` of its base class: ``data_sha256`` and
-``data_depends_on_seed`` of that class. Releases 0.2.0 and 0.3.0 have stored these in place of the problem's own."""
+``data_depends_on_seed`` of that class."""
 
 EXAMPLES = "examples_sha256"
 """Key of a manifest whose user's data name their clients: a hash that is the same for all partitions of them."""

@@ -7,12 +7,12 @@ the data and of the initial model are entries of their own.
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.config_hash import values_sha256
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import Partition, PartitionFile
 from fedsim.devices import Availability, Compute, Network
@@ -44,7 +44,7 @@ def _files_of(config: Mapping[str, Any], part: Any) -> Iterator[tuple[str, str, 
         yield type(part).__name__, part.sha256, path or getattr(part, "teacher", None)
     elif isinstance(path, str | Path) and os.path.isfile(file := os.path.expanduser(path)):
         yield f"{group}.path", file_sha256(Path(file)), path
-    if isinstance(part, PartitionFile):  # its sha256 lacks the names, and must stay that of stored runs
+    if isinstance(part, PartitionFile):  # its sha256 lacks the names
         yield "partition.names", content_sha256(part._client_names_in_file()), path
     if isinstance(source := server_source(part), str):
         yield "problem.server_examples", _path_sha256(Path(source)), source
@@ -60,8 +60,3 @@ def _path_sha256(path: Path) -> str:
     """Return the hash of a file, or of all files in a folder."""
     files = [path] if path.is_file() else sorted(each for each in path.rglob("*") if each.is_file())
     return values_sha256({str(each.relative_to(path)): file_sha256(each) for each in files})
-
-
-def values_sha256(values: Mapping[str, Any]) -> str:
-    """Return the hash of plain values by name, in any order."""
-    return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()

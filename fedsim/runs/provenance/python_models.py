@@ -12,17 +12,17 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from fedsim.runs.results import Run
-from fedsim.runs.settings import is_from_python, settings_view
+from fedsim.runs.settings import find_setting, is_command, record_of
 
 LAYERS = "layers_sha256"
-"""Key of a manifest: the hash of the layers of a module. Earlier releases lack it."""
+"""Key of a manifest: the hash of the layers of a module."""
 
 WEIGHTS, PARAMETERS = "model.weights", "model.parameters"
 
 
 def has_own_module(config: Mapping[str, Any]) -> bool:
     """Return whether a run from Python got its model as a module, or as a function that returns one."""
-    model = settings_view(config).get("model") if is_from_python(config) else None
+    model = None if is_command(config) else config.get("model")
     if not isinstance(model, Mapping) or str(model.get("_target_")).startswith("fedsim."):
         return False
     return model.keys() - {"weights"} == {"_target_"}
@@ -60,7 +60,7 @@ def model_settings(runs: Sequence[Run], all_runs: Iterable[Run]) -> list[dict[st
 
 def _weights(run: Run) -> str | None:
     """Return one hash of the initial weights in the settings; None for a function."""
-    weights = run.setting(WEIGHTS)
+    weights = find_setting(record_of(run.manifest).settings, WEIGHTS)
     return None if weights is None else _hash(weights)
 
 

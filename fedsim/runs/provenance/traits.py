@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeGuard
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import numpy as np
 
 from fedsim.client import LocalSGD
 from fedsim.core.introspection import argument_defaults
-from fedsim.data.dataset import Dataset
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
 from fedsim.runs.parts import PARTS, find
-from fedsim.runs.provenance.identity import config_of
 from fedsim.runs.provenance.initial_privacy import as_identity
 from fedsim.runs.provenance.loaded_data import EXAMPLES
 from fedsim.runs.provenance.python_models import LAYERS, has_own_module
-from fedsim.runs.settings import ATTRIBUTES, flat_settings, is_from_python, settings_view
+from fedsim.runs.settings import is_command
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Reference
 
@@ -33,7 +30,7 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     """Return entries of a manifest.
 
     They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
-    ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``attributes``; ``hub_commit``;
+    ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``hub_commit``;
     ``initial_privacy``; ``gradients_per_step``, which is None unless it holds for all tasks; ``step_terms``;
     ``data_use``; ``examples_sha256``; ``labels_sha256``; and for a module from Python a hash of its layers.
     """
@@ -45,9 +42,6 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     traits["step_terms"] = sorted(terms_of(sim.strategy.jobs.values()))
     if isinstance(sim.problem, LabelledProblem):
         traits |= _data_traits(sim.problem)
-    if sim.clock == "virtual":  # the objects of a deployment have the secret seed of its noise
-        with contextlib.suppress(Exception):  # a user's objects may contain anything, such as each other
-            traits[ATTRIBUTES] = _attributes(sim, config)
     traits |= as_identity(sim.channel.inherited)
     return traits | model_traits(sim.problem, config)
 
@@ -61,7 +55,7 @@ def _unused(sim: Simulation, config: Mapping[str, Any]) -> list[str]:
     unused = {key for each in owners if hasattr(each, "unused_settings") for key in each.unused_settings()}
     for name, place in PARTS.items():
         # A configuration of the command line has all groups, also those that the constructor of their owner lacks.
-        if name in config and place.owner in PARTS and not is_from_python(config):
+        if name in config and place.owner in PARTS and is_command(config):
             accepted = any(name in argument_defaults(type(owner)) for owner in find(sim, place.owner))
             if not accepted or place.owner in unused:
                 unused.add(name)
@@ -103,22 +97,3 @@ def _gradients_per_step(rules: Iterable[LocalSGD]) -> int | None:
 def has_known_solution(problem: Problem) -> bool:
     """Return whether a problem is one of fedsim's with an exact solution, or extends one."""
     return any(each.__module__.startswith(convex.__name__) for each in type(problem).__mro__)
-
-
-def _attributes(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of a run's objects that ``config`` lacks or states differently, to join earlier runs."""
-    objects = settings_view(config_of(sim, config.get("seed", 0)), with_arguments=True)
-    for name in objects.keys() & PARTS.keys():
-        for part in find(sim, name)[:1]:
-            # A configuration from Python lacks these, and cannot gain them without getting another hash.
-            for argument in ["augment"] if isinstance(part, Dataset) else argument_defaults(type(part)):
-                if _is_plain_list(value := getattr(part, "__dict__", {}).get(argument)):
-                    objects[name].setdefault(argument, list(value))
-    objects.get("model", {}).pop("weights", None)  # a hash for each tensor
-    stated = flat_settings(settings_view(config, with_arguments=True))
-    found = {key: each for key, each in flat_settings(objects).items() if key not in stated or stated[key] != each}
-    return dict(json.loads(json.dumps(found, default=str), parse_constant=str))
-
-
-def _is_plain_list(value: Any) -> TypeGuard[Sequence[Any]]:
-    return isinstance(value, (list, tuple)) and all(isinstance(each, (int, float, str)) for each in value)

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from fedsim.core.introspection import argument_defaults, attributes_of, slots_of
-from fedsim.runs.provenance.added_settings import old_behaviour
 
 PLAIN = (bool, int, float, str, type(None), tuple, list, dict, set)
 
@@ -65,13 +64,10 @@ def _items(value: Any) -> dict[Any, Any]:
 def _add(value: Any, attributes: dict[str, Any]) -> None:
     cls: Any = type(value)
     for name in attributes.keys() - attributes_of(value).keys():
-        # An attribute of the class is the value for old checkpoints, unless it is the default of a new behaviour.
-        is_needed = not hasattr(cls, name) or name in old_behaviour(cls)
-        if name in slots_of(cls) or (is_needed and hasattr(value, "__dict__")):
+        if name in slots_of(cls) or (not hasattr(cls, name) and hasattr(value, "__dict__")):
             object.__setattr__(value, name, attributes[name])
 
 
 def _defaults(cls: type) -> dict[str, Any]:
     """Return the plain defaults of the arguments of a class. Others could keep the next checkpoint from being saved."""
-    values = argument_defaults(cls) | old_behaviour(cls)
-    return {name: each for name, each in values.items() if isinstance(each, PLAIN)}
+    return {name: each for name, each in argument_defaults(cls).items() if isinstance(each, PLAIN)}

@@ -12,13 +12,12 @@ from importlib import import_module
 from typing import Any
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.runs.settings import settings_view
 from fedsim.runs.trust import sign
 
 
 def section_of(config: Any, group: str) -> Mapping[str, Any]:
     """Return the settings of a part, such as ``model``; empty if the run has none."""
-    found = settings_view(config).get(group) if isinstance(config, Mapping) else None
+    found = config.get(group) if isinstance(config, Mapping) else None
     return found if isinstance(found, Mapping) else {}
 
 
@@ -36,7 +35,7 @@ def build_part(section: Mapping[str, Any], key: str, is_called: bool = True) -> 
     """Call the class or function of a section with its settings.
 
     Args:
-        section: a mapping with ``_target_``. Runs from Python also store other attributes, which are ignored.
+        section: a mapping with ``_target_``. Keys that are no arguments are ignored.
         key: name of the section in error messages.
         is_called: whether a function without settings is called, too.
 

@@ -9,6 +9,7 @@ import stat
 from dataclasses import replace
 from pathlib import Path
 
+from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import sync, write
 from fedsim.core.log import read_table
@@ -18,7 +19,7 @@ from fedsim.runs.limits import FINAL_STATE
 from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.parts import objects_of
 from fedsim.runs.provenance.code.given_code import is_given
-from fedsim.runs.provenance.identity import config_sha256, identify, stored_sha256
+from fedsim.runs.provenance.identity import identify, stored_sha256
 from fedsim.runs.provenance.ingredients import THE_DATA, Difference, State
 from fedsim.runs.provenance.stored_files import entry_of
 from fedsim.runs.provenance.traits import model_traits

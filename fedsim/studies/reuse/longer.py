@@ -7,13 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedsim.core.config_hash import config_sha256, hashed_settings
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, print_warning
-from fedsim.runs.grouping.corrections import began_in
 from fedsim.runs.limits import FINAL_STATE, has_final_state
 from fedsim.runs.pause_marks import pause_status
-from fedsim.runs.provenance.identity import config_sha256, hashed_settings
 from fedsim.runs.provenance.places import without_places
 from fedsim.runs.settings import flat_settings
 from fedsim.runs.storage.checkpoint import is_intact
@@ -122,8 +121,6 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
 
 def _may_have_read_limit(stored: Run) -> bool:
     has_own_code = bool(stored.manifest.get("own_code"))
-    if not has_own_code and began_in(stored) < (0, 13):  # included methods have read it without need
-        return False
     return bool(stored.manifest.get("read_round_limit", has_own_code))
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, is_complete, load
-from fedsim.runs.grouping.corrections import release_number
 from fedsim.runs.grouping.study_plan import result_stamp
 from fedsim.runs.limits import awaits_budget
 from fedsim.runs.loading import Warn
@@ -125,7 +124,7 @@ class StageRuns:
                 "study again"
             )
         if older := [self._results[path.name] for path, each in differences.items() if each.has_other_fedsim]:
-            versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}, key=release_number))
+            versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}))
             unknown = any("own_code" not in run.manifest for run in older)
             self._warn(
                 f"{stage}: {len(older)} of {len(self._results)} runs were made with other code of fedsim ({versions})"

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 import fedsim.studies.reuse.run_cache
+from fedsim.core.config_hash import config_sha256
 from fedsim.runs.loading import MARKER
-from fedsim.runs.provenance.identity import config_sha256
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan
 from fedsim.studies.reuse.run_cache import RunCache

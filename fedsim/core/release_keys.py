@@ -1,0 +1,13 @@
+"""The keys by which manifests and summaries tell of other releases. :mod:`fedsim.formats` adds them to old runs."""
+
+BEGUN_BY = "begun_by"
+"""Key of a manifest: the release that began a run, if another one has continued it."""
+
+UNSOUND = "no_continuation"
+"""Key of a manifest: why a stopped run cannot go on, although its checkpoint has its model."""
+
+UNREADABLE_CHECKPOINTS = "unreadable_checkpoints"
+"""Key of a manifest: True if this release cannot read the run's checkpoints."""
+
+FALSE_EPSILON = "false_epsilon"
+"""Key of a summary: why the epsilon that the run has stored does not hold."""

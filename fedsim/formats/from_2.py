@@ -1,0 +1,125 @@
+"""Converts the runs of format 2 (releases 0.2.0 to 0.13.0) to format 3.
+
+Format 2 grew without a new number, so the functions test for the entries that a run lacks. They accept any content,
+because files may be damaged, and also their own results, because a resume replaces ``config.yaml`` before the identity.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fedsim.core.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
+from fedsim.core.release_keys import BEGUN_BY, UNSOUND
+from fedsim.formats.attributes_of_2 import has_attributes, record_from_attributes, section_in
+from fedsim.formats.hash_of_2 import hashes_of_2
+from fedsim.formats.renamed import with_todays_names
+
+Values = dict[str, Any]
+
+OLD_DEFAULTS: list[tuple[str, str, Any]] = [
+    # A changed default is one line: the stored name of the class, or "" for the top level; the setting; its old value.
+    ("", "patience", None),
+    ("", "joules", None),
+    ("", "eval_seconds", None),
+    ("", "costs", {"_target_": "fedsim.devices.costs.Costs"}),
+    ("", "edges", {"_target_": "fedsim.devices.edge_servers.Edges", "count": None, "by": "random", "bandwidth": 100.0,
+                   "latency": 0.05}),
+]  # fmt: skip
+"""The values that runs get for the settings that they lack. Any other missing setting has today's default."""
+
+_SECOND_DESCRIPTION = ("attributes", "arguments", "arguments_at_default", "computed", "implied", "earlier_hashes")
+"""The entries of a manifest that described the run's objects besides its record."""
+
+_READ_FILES = ("partition", "topology", "compute", "network", "availability")
+"""The groups whose files have their hash under the name of the class."""
+
+
+def from_2(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[Values, Values]:
+    """Return a configuration with the keys of the command line, and a manifest with a record of the settings."""
+    settings, entries = with_todays_names(config), with_todays_names(manifest)
+    if has_attributes(settings):
+        settings = _from_python(settings, entries)
+    elif _has_parts(settings) and "settings" not in entries:
+        entries["settings"] = {key: each for key, each in settings.items() if key not in EXECUTION_KEYS}
+        entries["about_settings"] = {"is_partial": True}
+    if _has_parts(settings):  # otherwise it is a program's own configuration
+        settings = settings_from_2(settings)
+    if isinstance(entries.get("settings"), Mapping):
+        entries["settings"] = settings_from_2(entries["settings"])
+        for section in _sections(section_in(entries, "about_settings").get("called")):
+            _add_old_defaults(section)
+    _add_entries(settings, entries)
+    valid = {*hashes_of_2(config), config_sha256(config), config_sha256(settings)}
+    if any(str(manifest.get(key)) in valid for key in ("config_sha256", NEXT_CONFIG)):
+        entries["config_sha256"] = config_sha256(settings)
+    return settings, {key: each for key, each in entries.items() if key not in _SECOND_DESCRIPTION}
+
+
+def settings_from_2(config: Mapping[str, Any]) -> Values:
+    """Return settings under the keys of the command line with today's names of classes, and with ``OLD_DEFAULTS``."""
+    settings: Values = with_todays_names(config)
+    for section in [settings, *_sections(settings)]:
+        _add_old_defaults(section)
+    return settings
+
+
+def release_of(version: Any) -> tuple[int, ...]:
+    """Return a version in a form that can be compared; empty if it is none."""
+    return tuple(map(int, re.findall(r"\d{1,9}", str(version))[:3]))
+
+
+def _add_old_defaults(section: Values) -> None:
+    for owner, name, value in OLD_DEFAULTS:
+        if section.get("_target_", "") == owner:
+            section.setdefault(name, with_todays_names(value))
+
+
+def _sections(value: Any) -> Iterator[Values]:
+    """Yield the mappings with a ``_target_`` within a value."""
+    if isinstance(value, dict) and "_target_" in value:
+        yield value
+    if isinstance(value, (dict, list)):
+        for each in list(value.values() if isinstance(value, dict) else value):
+            yield from _sections(each)
+
+
+def _has_parts(config: Values) -> bool:
+    return all("_target_" in section_in(config, name) for name in ("strategy", "local", "selection"))
+
+
+def _from_python(config: Values, manifest: Values) -> Values:
+    """Return the record in place of the attributes of a run's objects. A manifest without a record gets one."""
+    if not isinstance(manifest.get("settings"), Mapping):
+        manifest |= record_from_attributes(config, manifest)
+    settings = {key: each for key, each in manifest["settings"].items() if key not in EXECUTION_KEYS}
+    if model := section_in(section_in(config, "problem"), "model"):  # the signature in encoding.json covers it
+        settings["model"] = model
+    return settings | {key: config[key] for key in ("out",) if key in config}
+
+
+def _add_entries(config: Values, manifest: Values) -> None:
+    """Add the entries that later releases of format 2 have stored, and those that format 3 has gained."""
+    if first := re.search(r"'fedsim (\S+) -> ", str(manifest.get("changed_on_resume"))):
+        manifest[BEGUN_BY] = first[1]
+    began = release_of(manifest.get(BEGUN_BY, manifest.get("fedsim")))
+    if began < (0, 4) and _class_name(config, "privacy") == "ExampleNoise":
+        manifest[UNSOUND] = "its DP-SGD has followed the plan of a release before 0.4.0"
+    if "files" not in manifest:
+        manifest["files"] = _read_files(config, manifest)
+    if began < (0, 13) and not manifest.get("own_code"):  # included methods have read the limit without need
+        manifest["read_round_limit"] = False
+
+
+def _class_name(config: Values, group: str) -> str:
+    return str(section_in(config, group).get("_target_")).rpartition(".")[2]
+
+
+def _read_files(config: Values, manifest: Values) -> dict[str, str]:
+    """Return the paths of the files that a run has hashed, by the keys of these hashes."""
+    paths = {_class_name(config, group): section_in(config, group).get("path") for group in _READ_FILES}
+    paths["problem.server_examples"] = section_in(config, "problem").get("server_examples")
+    hashed = {key: path for key, path in paths.items() if key in section_in(manifest, "traces")}
+    hashed["initial"] = config.get("initial")
+    return {key: path for key, path in hashed.items() if isinstance(path, str)}

@@ -1,0 +1,113 @@
+"""Gives the state from an older checkpoint the entries that only a prepared run can supply.
+
+Checkpoints changed their shape within format 2, so each function tests for the entry that it adds. Unlike the steps,
+this module works with live objects, and lies above ``simulation``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from fedsim.client.numbers import is_admm
+from fedsim.communication.privacy import Accountant
+from fedsim.problems.sharing import declared_last
+from fedsim.simulation.engine import Simulation
+from fedsim.simulation.privacy_accounts import exceeds_budget
+from fedsim.simulation.state import logger
+from fedsim.simulation.tasks import Status
+from fedsim.strategy import ClientTerms, Peers, Strategy
+
+_TERMS = {
+    "_FedADMM__terms": "terms_of_theta",
+    "_FedDyn__terms": "terms_of_total",
+    "_FedPE__terms": "terms_of_total",
+    "_Scaffold__terms": "terms_of_control",
+}
+"""Today's names of the ``ClientTerms`` of 0.7.0. In 0.6.0 they were all ``_terms``."""
+
+
+@contextmanager
+def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
+    """Context in which ``sim`` can restore ``state``, which is changed. The privacy that it has spent still counts."""
+    tasks = state["tasks"]
+    lacks_waiting, is_before_0_8 = "waiting_states" not in tasks, "special_cases" not in state
+    accountant = _accountant_of_format_1(sim, state)
+    _add_entries(sim, state)
+    _rename_terms(sim.strategy, state["strategy"])
+    if is_before_0_8:
+        _add_last_penalty(sim, tasks)
+    yield
+    if is_before_0_8 and isinstance(sim.strategy, Peers) and sim.strategy.in_round and not sim.in_flight:
+        sim.strategy._mixed_after = sim.strategy.finished, sim.updates  # `mix` was called in this round
+    if lacks_waiting:  # no task began from the state of a waiting update
+        for task in tasks["open"]:
+            if task.status == Status.ARRIVED:
+                sim.tasks.client_states.add_waiting(task.client, task.id, task.result.state)
+    if accountant is not None:
+        _correct_epsilon(sim, accountant)
+
+
+def _add_entries(sim: Simulation, state: dict[str, Any]) -> None:
+    new = sim.snapshot()
+    if "private_names" not in state:  # the head was the layer that is declared last
+        state["private_names"] = _declared_head(sim) if getattr(sim.problem, "private", None) == "head" else []
+    _add(state, accepted=0, statistics=new["statistics"], special_cases=[], read_round_limit=True)
+    _add(state["tasks"], untrained={}, sums=None, server_link={}, server_queue={})
+    _add(state["tasks"], **{name: new["tasks"][name] for name in ("waiting_states", "rule_changes")})
+    _add(state["links"], logged_backhaul=0)
+    if state["links"].get("peer_links") is None:  # the messages of a peer did not share its link
+        state["links"]["peer_links"] = new["links"]["peer_links"]
+    _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
+
+
+def _add(part: dict[str, Any], **entries: Any) -> None:
+    for name, value in entries.items():
+        part.setdefault(name, value)
+
+
+def _declared_head(sim: Simulation) -> list[str]:
+    module = sim.problem.network(sim.current)[0]
+    return sorted(name for name in declared_last(module)[1] if module.get_parameter(name).requires_grad)
+
+
+def _rename_terms(strategy: Strategy, saved: dict[str, Any]) -> None:
+    members = dir(type(strategy))
+    for old, new in _TERMS.items():
+        terms = saved.get(old, saved.get("_terms"))
+        if isinstance(terms, ClientTerms) and new in members:
+            saved.setdefault(new, terms)
+
+
+def _add_last_penalty(sim: Simulation, tasks: dict[str, Any]) -> None:
+    """Give the first rho to the states of FedADMM's clients."""
+    of_untrained = [task.input.state for task in tasks["open"] if task.input is not None]
+    for rule in filter(is_admm, sim.tasks.preparation.rule_changes.first_rules()):
+        first = rule.initial_state(sim.layout).get("last_penalty")
+        if first is not None:
+            for each in (*tasks["client_states"].values(), *of_untrained):
+                each.setdefault("last_penalty", first)
+
+
+def _accountant_of_format_1(sim: Simulation, state: dict[str, Any]) -> Accountant | None:
+    """Return the accountant in ``state`` if it has no neighbours. It gets those that its release has assumed."""
+    accountant = state["strategy" if sim.strategy.adds_noise else "channel"].get("accountant")
+    if not isinstance(accountant, Accountant) or "neighbours" in vars(accountant):
+        return None
+    accountant.neighbours = "zero_out"
+    return accountant
+
+
+def _correct_epsilon(sim: Simulation, accountant: Accountant) -> None:
+    """Give the run's neighbours to such an accountant, and apply the budget again."""
+    recorded = accountant.epsilon()
+    accountant.neighbours = accountant.privacy.neighbours_if(sim.strategy.absence_leaves_gap)
+    if accountant.epsilon() > recorded:
+        logger.warning(
+            "privacy: epsilon is %.4g so far; the earlier rows of the metrics, up to %.4g, only hold if a client's "
+            "updates are replaced by zeros",
+            accountant.epsilon(), recorded,
+        )  # fmt: skip
+    if exceeds_budget(sim):
+        sim.stop("privacy budget")

@@ -1,0 +1,70 @@
+"""Gives the arguments that a program has left at ``auto`` or ``None`` the values of the stopped run that it resumes.
+
+A later release may have turned a default into one of these, and the program must still continue its run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core import __version__
+from fedsim.core.arguments import described, settings_of
+from fedsim.core.introspection import argument_defaults, is_fedsim
+from fedsim.runs.limits import is_limit, load_continuable
+from fedsim.runs.parts import PARTS, find, sections
+from fedsim.runs.preparation.prepare import Setup
+from fedsim.runs.provenance.record import RUN_SETTINGS
+from fedsim.runs.settings import record_of, with_infinities
+
+_OPEN = (None, "auto")
+
+
+def with_stored_arguments(setup: Setup) -> Setup:
+    """Return the setup of a resume. If another release has stopped the run, its parts may be changed in place."""
+    if not isinstance(setup.resumed, Path):
+        return setup
+    manifest = load_continuable(setup.resumed).manifest
+    if manifest.get("fedsim") == __version__:
+        return setup
+    stored = record_of(manifest).called
+    for name in PARTS:
+        for part in find(setup, name)[:1]:
+            if is_fedsim(type(part).__module__) and isinstance(stored.get(name), Mapping):
+                given = {key: each for key, each in settings_of(part).items() if not is_limit(f"{name}.{key}")}
+                if values := _stored_values(given, stored[name]):
+                    _set_arguments(setup, name, part, values)
+    given = {key: getattr(setup, key) for key in RUN_SETTINGS if key != "initial"}
+    return replace(setup, **_stored_values(given, stored))
+
+
+def _stored_values(given: Mapping[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the plain values that a run has stored for the arguments that are open now."""
+    values = {key: stored[key] for key, each in given.items() if each in _OPEN and stored.get(key, each) != each}
+    is_plain = {key: not any("_target_" in one for _, one in sections(each)) for key, each in values.items()}
+    return with_infinities({key: each for key, each in values.items() if is_plain[key]})
+
+
+def _set_arguments(setup: Setup, name: str, part: Any, values: Mapping[str, Any]) -> None:
+    """Give other arguments to one of fedsim's parts. If this is not possible, the resume names the difference."""
+    if name == "local":
+        setup.strategy.jobs["train"] = part.replace(**values)
+    elif name == "strategy":  # the checkpoint restores all that its constructor has computed
+        vars(part).update({key: each for key, each in values.items() if hasattr(part, key)})
+    elif (arguments := _arguments_of(part)) is not None:
+        type(part).__init__(part, **{**arguments, **values})
+
+
+def _arguments_of(part: Any) -> dict[str, Any] | None:
+    """Return the arguments that have made an object; None if one is neither a plain value nor an attribute."""
+    settings, arguments = settings_of(part), {}
+    for key in argument_defaults(type(part)).keys() & settings.keys():
+        if not any("_target_" in each for _, each in sections(settings[key])):
+            arguments[key] = with_infinities(settings)[key]
+        elif described(getattr(part, key, None)) == settings[key]:
+            arguments[key] = getattr(part, key)
+        else:
+            return None
+    return arguments
