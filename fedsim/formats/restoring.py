@@ -10,10 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from typing_extensions import override
+
 from fedsim.client.numbers import is_admm
 from fedsim.communication.privacy import Accountant
 from fedsim.problems.sharing import declared_last
 from fedsim.simulation.engine import Simulation
+from fedsim.simulation.links import Links
 from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import Status
@@ -26,6 +29,14 @@ _TERMS = {
     "_Scaffold__terms": "terms_of_control",
 }
 """Today's names of the ``ClientTerms`` of 0.7.0. In 0.6.0 they were all ``_terms``."""
+
+
+class _UnsharedLinks(Links):
+    """Before 0.3.0, a checkpoint has no state of the peers' links, because each message had the whole bandwidth."""
+
+    @override
+    def _between_clients(self, src: Any, dst: Any, nbytes: int) -> tuple[Any, Any]:
+        return 0, self.sim.system.network.link(src, dst, nbytes)
 
 
 @contextmanager
@@ -56,9 +67,9 @@ def _add_entries(sim: Simulation, state: dict[str, Any]) -> None:
     _add(state, accepted=0, statistics=new["statistics"], special_cases=[], read_round_limit=True)
     _add(state["tasks"], untrained={}, sums=None, server_link={}, server_queue={})
     _add(state["tasks"], **{name: new["tasks"][name] for name in ("waiting_states", "rule_changes")})
-    _add(state["links"], logged_backhaul=0)
-    if state["links"].get("peer_links") is None:  # the messages of a peer did not share its link
-        state["links"]["peer_links"] = new["links"]["peer_links"]
+    _add(state["links"], logged_backhaul=0, peer_links=None)
+    if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
+        sim.links.__class__ = _UnsharedLinks
     _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
 
 
