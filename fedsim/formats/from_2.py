@@ -41,7 +41,7 @@ def from_2(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[Valu
     settings, entries = with_todays_names(config), with_todays_names(manifest)
     if has_attributes(settings):
         settings = _from_python(settings, entries)
-    elif _has_parts(settings) and "settings" not in entries:
+    elif "settings" not in entries:
         entries["settings"] = {key: each for key, each in settings.items() if key not in EXECUTION_KEYS}
         entries["about_settings"] = {"is_partial": True}
     if _has_parts(settings):  # otherwise it is a program's own configuration

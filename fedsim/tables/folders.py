@@ -32,7 +32,8 @@ def load(path: str | os.PathLike[str]) -> Run | RunList:
 
 
 def _is_run(path: Path) -> bool:
-    return (path / loading.MARKER).exists() or loading.has_run(path, os.listdir(path))
+    is_marked = (path / loading.MARKER).exists() or (path / loading.GIVEN_UP).exists()
+    return is_marked or loading.has_run(path, os.listdir(path))
 
 
 def _runs_below(root: Path) -> list[Run]:

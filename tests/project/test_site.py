@@ -71,8 +71,3 @@ def test_redirects_lead_from_removed_pages_to_existing_ones(moved: dict[str, str
     assert [new for new in moved.values() if not (ROOT / "docs" / new).is_file()] == []
 
 
-def test_every_released_page_exists_or_redirects(moved: dict[str, str]) -> None:
-    released = {page for path in ROOT.glob("tests/releases/*/pages.txt") for page in path.read_text().split()}
-    assert len(released) > 100
-    lost = {page for page in released - moved.keys() if not (ROOT / "docs" / page).is_file()}
-    assert lost == set(), "add them to docs/site/redirects.txt"

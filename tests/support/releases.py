@@ -1,7 +1,9 @@
 """Packs and unpacks the runs that each release has stored, ``tests/releases/VERSION/runs.tar.xz``.
 
-To look at the runs of a release, unpack them with ``tar xf``. ``code.tar.xz`` beside them has the release's package,
-for its nodes. ``python -P tests/support/releases.py VERSION COMMIT`` writes it.
+To look at the runs of a release, unpack them with ``tar xf``.
+
+The releases 1f05eae, 0.1.0 and 0.13.0 have the formats 0, 1 and 2. Of those between them, only the runs are kept that
+show a branch of the steps in ``fedsim/formats``.
 """
 
 from __future__ import annotations
@@ -10,21 +12,14 @@ import atexit
 import functools
 import io
 import shutil
-import subprocess
-import sys
 import tarfile
 import tempfile
 from pathlib import Path
 
 RELEASES = Path(__file__).parents[1] / "releases"
-"""Has a folder for each release, with its archive and its lists of names."""
+"""Has a folder for each release, with its archive."""
 
 ARCHIVE = "runs.tar.xz"
-
-CODE = "code.tar.xz"
-
-IMAGES = "fedsim/data/embedded/fashion_mnist.npz"
-"""The one file that ``CODE`` lacks, because it has 3 MB."""
 
 
 def pack(folder: Path, archive: Path) -> None:
@@ -62,17 +57,3 @@ def unpacked(release: str) -> Path:
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     unpack(RELEASES / release / ARCHIVE, folder)
     return folder
-
-
-def pack_code(release: str, commit: str) -> None:
-    """Write the package of a commit, in the layout in which it is installed."""
-    with tempfile.TemporaryDirectory() as folder:
-        for place, names in ("", ["fedsim"]), ("fedsim/", ["strategies", "conf"]):
-            files = subprocess.check_output(["git", "archive", f"--prefix={place}", commit, *names])
-            subprocess.run(["tar", "-xC", folder], input=files, check=True)
-        Path(folder, IMAGES).unlink()
-        pack(Path(folder), RELEASES / release / CODE)
-
-
-if __name__ == "__main__":
-    pack_code(*sys.argv[1:])

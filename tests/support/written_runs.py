@@ -54,7 +54,8 @@ def made_up_run(
     factors = {"time": 10.0, "round": 1, "updates": 4, "up_bytes": 1, "down_bytes": 2}
     table = pa.table({name: [factor * step for step in steps] for name, factor in factors.items()} | columns)
     results = {"metrics": table, "summary": summary or {}, "clients": pa.table({})}
-    return Run(None, {"seed": seed, **(config or {})}, manifest or {}, finished, results)
+    settings = {"seed": seed, **(config or {})}
+    return Run(None, settings, {"settings": settings, **(manifest or {})}, finished, results)
 
 
 def groups_of(*directories: Path) -> dict[str, list[Run]]:

@@ -13,6 +13,7 @@ from typing import Any
 from fedsim.core import __version__
 from fedsim.core.arguments import described, settings_of
 from fedsim.core.introspection import argument_defaults, is_fedsim
+from fedsim.core.release_keys import BEGUN_BY
 from fedsim.runs.limits import is_limit, load_continuable
 from fedsim.runs.parts import PARTS, find, sections
 from fedsim.runs.preparation.prepare import Setup
@@ -23,11 +24,11 @@ _OPEN = (None, "auto")
 
 
 def with_stored_arguments(setup: Setup) -> Setup:
-    """Return the setup of a resume. If another release has stopped the run, its parts may be changed in place."""
+    """Return the setup of a resume. If another release has begun the run, its parts may be changed in place."""
     if not isinstance(setup.resumed, Path):
         return setup
     manifest = load_continuable(setup.resumed).manifest
-    if manifest.get("fedsim") == __version__:
+    if manifest.get("fedsim") == __version__ and BEGUN_BY not in manifest:
         return setup
     stored = record_of(manifest).called
     for name in PARTS:

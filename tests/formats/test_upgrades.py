@@ -7,6 +7,7 @@ import importlib
 import io
 import json
 import pkgutil
+import re
 import shutil
 import sys
 import types
@@ -22,9 +23,10 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
+from fedsim.core import FORMAT
 from fedsim.core.stored_names import stored_name
-from fedsim.formats import upgrade as migrations
-from fedsim.runs.grouping.corrections import release_number
+from fedsim.formats import from_2
+from fedsim.formats.renamed import RENAMED
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import CheckpointError
@@ -158,7 +160,9 @@ def test_commands_give_a_stored_run_the_old_behaviour(
     stopped_command(f"{WORDS} out=sweep/old")
     install(NEW.replace("gain: float = 0.5", f"gain: float = {default}"))
     if default != 0.5:
-        monkeypatch.setitem(migrations.OLD_BEHAVIOUR, "upgraded.Mine", {"gain": 0.5})
+        monkeypatch.setattr(from_2, "OLD_DEFAULTS", [("upgraded.Mine", "gain", 0.5)])
+        identity = Path("sweep/old/checkpoint/identity.json")
+        identity.write_text(json.dumps(json.loads(identity.read_text()) | {"format": 2}))
     assert main(["resume", "sweep/old", "--allow-changes"]) == 0
     assert fedsim.load("sweep/old").manifest["model_sha256"] == expected.manifest["model_sha256"]
     config, choices = compose_run(WORDS.split(), Path.cwd())
@@ -190,35 +194,29 @@ def test_moving_a_class_of_fedsim_changes_no_stored_file(tmp_path: Path, monkeyp
     expected = simulate(FedAvg())
     stopped(FedAvg(), "run")
     for cls in (fedsim.Mean, fedsim.Round, fedsim.Quadratic):
-        move(cls, "fedsim.elsewhere", monkeypatch)
-    monkeypatch.delitem(sys.modules, "fedsim.aggregation")  # nothing imports a module that only re-exports
+        move(cls, f"{stored_name(cls).rpartition('.')[0]}.elsewhere", monkeypatch)
     resumed = simulate(FedAvg(), out="run", resume=True)
     assert resumed.config == {**expected.config, "out": "run"}
     assert resumed.manifest["model_sha256"] == expected.manifest["model_sha256"]
 
 
-def test_a_move_does_not_allow_a_class_in_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    move(CheckpointFolder, "fedsim.simulation.files", monkeypatch)
-    for name in ("fedsim.simulation.files:CheckpointFolder", "fedsim.runs.checkpoint:CheckpointFolder"):
-        with pytest.raises(CheckpointError, match="which a checkpoint cannot contain"):
-            CheckpointFolder(tmp_path, {}, []).find_class(name)
+def test_a_checkpoint_cannot_name_a_class_that_opens_files(tmp_path):
+    with pytest.raises(CheckpointError, match="which a checkpoint cannot contain"):
+        CheckpointFolder(tmp_path, {}, []).find_class("fedsim.runs.storage.checkpoint:CheckpointFolder")
 
 
-def test_released_classes_keep_their_stored_names() -> None:
-    """A class that has moved must be in the table of released names, under the module of its first release."""
-    names_of: dict[type, list[str]] = {}
-    lists = Path(__file__).parents[1].glob("releases/*/names.txt")
-    for path in sorted(lists, key=lambda each: release_number(each.parent.name)):
-        earlier = set(names_of)
-        for name in (line.partition("(")[0] for line in path.read_text().splitlines()):
-            module, _, last = name.rpartition(".")
-            if last[0].isupper() and module.islower() and module != "fedsim":
-                value = pkgutil.resolve_name(name)
-                if isinstance(value, type) and value.__module__.startswith("fedsim.") and value not in earlier:
-                    names_of.setdefault(value, []).append(name)
-    names_of = {cls: names for cls, names in names_of.items() if "stored_as" not in vars(cls)}  # retired strategies
-    assert len(names_of) > 400
-    assert [names for cls, names in names_of.items() if stored_name(cls) not in names] == []
+def test_each_renamed_class_has_the_name_under_which_it_is_stored_today():
+    assert {new: stored_name(pkgutil.resolve_name(new)) for new in RENAMED.values()} == {
+        new: new for new in RENAMED.values()
+    }
+
+
+def test_each_choice_names_a_module_with_a_file_and_is_stored_under_that_name():
+    files = Path(fedsim.__file__).parents[1].glob("conf/*/*.yaml")
+    targets = {each for file in files for each in re.findall(r"^_target_: (\S+)", file.read_text(), re.M)}
+    assert len(targets) > 200
+    assert [each for each in targets if not importlib.util.find_spec(each.rpartition(".")[0]).origin] == []
+    assert [each for each in targets if stored_name(pkgutil.resolve_name(each)) != each] == []
 
 
 def test_a_newer_format_is_one_line_everywhere(
@@ -232,11 +230,11 @@ def test_a_newer_format_is_one_line_everywhere(
     assert main(["resume", "complete/0"]) == 0
     for path in (Path("complete/0/manifest.json"), Path("stopped/0/checkpoint/identity.json")):
         content = json.loads(path.read_text())
-        assert content["format"] == migrations.FORMAT
-        path.write_text(json.dumps({"format": migrations.FORMAT + 1, "fedsim": "9.0"}))
+        assert content["format"] == FORMAT
+        path.write_text(json.dumps({"format": FORMAT + 1, "fedsim": "9.0"}))
     Path("stopped/0/config.yaml").unlink()  # a newer format may have other files
     content = io.BytesIO()
-    torch.save({"format": migrations.FORMAT + 1}, content)
+    torch.save({"format": FORMAT + 1}, content)
     digest = hashlib.sha256(content.getvalue()).digest()
     Path("checkpoint/0/checkpoint/checkpoint-000009").write_bytes(digest + content.getvalue())
     commands = ["resume checkpoint/0", "resume stopped/0", "resume complete/0", "report complete", "plot time complete"]
@@ -245,7 +243,7 @@ def test_a_newer_format_is_one_line_everywhere(
     for command in commands:
         assert main(command.split()) == 2, command
         (line,) = capsys.readouterr().err.splitlines()
-        assert f"in format {migrations.FORMAT + 1}" in line
+        assert f"in format {FORMAT + 1}" in line
         assert line.endswith("upgrade fedsim")
     with pytest.raises(fedsim.ConfigError, match=r"written by fedsim 9\.0"):
         fedsim.load("complete/0")

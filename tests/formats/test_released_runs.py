@@ -1,9 +1,8 @@
-"""Runs that a release has stored load, report, resume, stay in their sweeps, and group with new seeds."""
+"""Runs that a release has stored load, report, resume, and stay in their sweeps and studies."""
 
 from __future__ import annotations
 
 import io
-import json
 import os
 import re
 import shutil
@@ -15,33 +14,30 @@ import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load_file
-from support import clock_runs, token_runs
 from support.releases import RELEASES as FOLDER
 from support.releases import pack, stored_folders, unpack, unpacked
-from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, default_settings, simulate
+from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, simulate
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.configuration.stored import completed
+from fedsim.core import FORMAT
+from fedsim.core.config_hash import config_sha256
+from fedsim.formats.from_2 import release_of
 from fedsim.report import make_report
-from fedsim.runs.grouping import corrections
-from fedsim.runs.grouping.corrections import correction_warnings, release_number
 from fedsim.runs.grouping.groups import as_groups
-from fedsim.runs.provenance.added_settings import changed_settings
-from fedsim.runs.provenance.identity import PROCESSOR, implied_by
+from fedsim.runs.provenance.identity import PROCESSOR
 
-RELEASES = sorted((path.parent for path in FOLDER.glob("*/settings.json")), key=lambda path: release_number(path.name))
+RELEASES = sorted(FOLDER.glob("0.*"), key=lambda path: release_of(path.name))
 NAMES = [*COMMANDS, *PROGRAMS]
 
 CORRECTED = {("0.1.0", "python_private"), ("0.2.0", "buffered_state")}
 """Runs whose models a later release has corrected, also after a resume: a round without clients gets noise, and a task
 starts from the state of its client's update in the buffer."""
 
-OLD_RULE = dict.fromkeys(("buffered_state", "peers", "python_peers", "gossip", "dpsgd"), ("0.1.0", "0.2.0"))
-"""Runs that began with a rule of these releases that is corrected since, so that they differ from new runs."""
+GIVEN_UP = {("0.3.0", "examples"), ("0.3.0", "python_examples")}
+"""Stopped runs without a sound continuation, see ``test_giving_up.py``."""
 
-SAME_BITS = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"}
-"""The releases since which the order of sums has not changed."""
+SAME_BITS = "0.13.0"
 
 
 def names_in(release: Path) -> list[str]:
@@ -55,13 +51,14 @@ def releases_with(folder: str, *more: str) -> list[Any]:
 
 
 STORED = [pytest.param(each, name, id=f"{each.name}-{name}") for each in RELEASES for name in names_in(each)]
+CONTINUED = [each for each in STORED if (each.values[0].name, each.values[1]) not in GIVEN_UP]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
 def release(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder is a copy of the files of a release. A test of one run gets none of the others."""
     name = request.node.callspec.params.get("name")
-    others = {*NAMES, *STUDIES, "raised", "sweep", "tokens"} - {name} if name else ()
+    others = {*NAMES, *STUDIES, "raised", "sweep"} - {name} if name else ()
     shutil.copytree(unpacked(request.param.name), tmp_path / "release", ignore=lambda *_: others)
     monkeypatch.chdir(tmp_path / "release")
     return request.param
@@ -86,7 +83,7 @@ def assert_same_results(run: fedsim.Run, expected: fedsim.Run) -> None:
 def assert_ends_as_in_its_release(run: fedsim.Run, complete: fedsim.Run, has_other_sums: bool = False) -> None:
     assert_same_results(run, complete)
     environment = (*PROCESSOR, "python", "versions", "execution")
-    if complete.manifest["fedsim"] in SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
+    if complete.manifest["fedsim"] == SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
         for key in ("events_sha256", "data_sha256"):
             assert run.manifest[key] == complete.manifest[key]
         assert has_other_sums or run.manifest["model_sha256"] == complete.manifest["model_sha256"]
@@ -104,106 +101,56 @@ def resume(name: str) -> fedsim.Run:
     return fedsim.load(stopped)
 
 
-@pytest.mark.parametrize(("release", "name"), STORED, indirect=["release"])
+@pytest.mark.parametrize(("release", "name"), CONTINUED, indirect=["release"])
 def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> None:
     resumed, complete = resume(name), fedsim.load(f"complete/{name}")
-    assert resumed.manifest.keys() >= complete.manifest.keys()
-    assert resumed.manifest["config_sha256"] == complete.manifest["config_sha256"]
+    assert resumed.manifest["config_sha256"] == config_sha256(resumed.config)
+    assert (resumed.manifest["begun_by"], resumed.manifest["format"]) == (release.name, FORMAT)
     if (release.name, name) not in CORRECTED:
         assert_ends_as_in_its_release(resumed, complete)
     assert resumed.totals == pytest.approx(complete.totals)
 
 
-@pytest.mark.parametrize(("release", "name"), STORED, indirect=["release"])
-def test_a_stopped_run_ends_as_a_new_one_and_groups_with_a_new_seed(release: Path, name: str) -> None:
-    resumed = resume(name)
-    if release.name not in OLD_RULE.get(name, ()):
-        uninterrupted = run_again(name, 0)
-        metrics = uninterrupted.summary["metrics"]
-        if release.name == "0.3.0":  # later runs on tags also report the F1 of entities
-            metrics = {key: each for key, each in metrics.items() if "entity_f1" not in key}
-        if release in RELEASES[2:] and (release.name, name) not in CORRECTED:
-            complete = fedsim.load(f"complete/{name}")
-            assert metrics == pytest.approx(complete.summary["metrics"], rel=1e-3)
-            # Since 0.9.0, a new run computes this model's BatchNorm without autograd. A resumed one keeps its bits.
-            has_other_sums = name == "narrow" and release_number(release.name) < (0, 9)
-            has_other_sums |= name in ("python_lstm", "python_gru") and release.name == "0.11.0"  # it flushed more
-            # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
-            has_other_sums |= name == "dadao" and "OPENBLAS_CORETYPE" in os.environ
-            assert_ends_as_in_its_release(uninterrupted, complete, has_other_sums)
-        assert_same_results(resumed, uninterrupted)
-        assert resumed.summary["metrics"] == pytest.approx(metrics, rel=1e-3)
-    new_seed = run_again(name, 1)
-    for old in (f"complete/{name}", f"stopped/{name}"):
-        (group,) = as_groups([old, new_seed], lambda _: None).values()
-        assert sorted(run.seed for run in group) == [0, 1]
-
-
-@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True, ids=lambda path: path.name)
-@pytest.mark.parametrize("name", ["buffered"])
-def test_a_resume_across_a_correction_warns_and_reports_mark_the_run(
-    release: Path, name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    rows = [
-        corrections.CorrectedResult(fedsim.__version__, lambda run: True, "sums were wrong"),
-        corrections.CorrectedResult(fedsim.__version__, lambda run: False, "other runs were wrong"),
-        corrections.CorrectedResult(release.name, lambda run: True, "older runs were wrong"),
-    ]
-    monkeypatch.setattr(corrections, "CORRECTIONS", rows)
-    run, mark = resume(name), f"resumed across a corrected result: before fedsim {fedsim.__version__}, sums were wrong"
-    for text in (caplog.text, (run.path / "run.log").read_text(), "\n".join(make_report(run.path).warnings)):
-        assert mark in text
-        assert "runs were wrong" not in text
-    assert not correction_warnings({"complete": [fedsim.load(f"complete/{name}")]})
-
-
-@pytest.mark.parametrize("is_stated", [False, True])
-@pytest.mark.parametrize("model", ["mine.Net", "fedsim.problems.models.Mlp"])
-def test_only_own_modules_with_thread_safe_are_marked_for_checkpoints(model, is_stated):
-    config = {"model": {"_target_": model}, "pool": {"thread_safe": is_stated}}
-    found = corrections.corrections_since(fedsim.Run(None, config, {"fedsim": "0.4.0"}))
-    assert any("checkpoints" in each.text for each in found) == (is_stated and model == "mine.Net")
-
-
-@pytest.mark.parametrize(
-    ("model", "pool", "is_marked"),
-    [({}, "inline", False), ({"weights": {"bias": 1}}, "inline", True), ({}, "ray", True)],
-)
-def test_only_a_module_that_was_copied_is_marked_for_its_lambdas(model, pool, is_marked):
-    config = {"stop": {}, "problem": {"model": {"_target_": "mine.Net", **model}}}
-    run = fedsim.Run(None, config, {"fedsim": "0.4.0", "pool": {"name": pool}})
-    assert bool(corrections.corrections_since(run)) == is_marked
-
-
-@pytest.mark.parametrize("name", token_runs.LABELS)
-def test_a_stopped_run_on_tokens_keeps_its_head_and_its_loss(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.chdir(shutil.copytree(unpacked("0.2.0") / "tokens", tmp_path / "tokens"))
-    resumed, complete = resume(name), fedsim.load(f"complete/{name}")
-    assert_ends_as_in_its_release(resumed, complete)
-    assert resumed.metrics["loss"].tolist() == pytest.approx(complete.metrics["loss"].tolist(), rel=1e-4)
-    assert re.search("start (it|the run) again", caplog.text)
-
-
-@pytest.mark.parametrize("release", releases_with("clock"), indirect=True)
-@pytest.mark.parametrize("name", clock_runs.COMMANDS)
-def test_a_stopped_run_keeps_its_clock_and_a_new_one_is_corrected(release: Path, name: str) -> None:
-    assert main(["resume", f"clock/stopped/{name}", "--allow-changes"]) == 0
-    assert main(["run", *clock_runs.COMMANDS[name].split(), "out=new"]) == 0
-    resumed, complete, new = map(fedsim.load, (f"clock/stopped/{name}", f"clock/complete/{name}", "new"))
-    times = ["dispatched", "arrived", "train_seconds"]
-    assert resumed.events[times].equals(complete.events[times])
-    assert not new.events[times].equals(complete.events[times])
-    (line,) = correction_warnings({"A": [resumed, new]})
-    assert ("the server's step" if name == "deadline" else "FLOPs") in line
-
-
-@pytest.mark.parametrize("release", RELEASES[2:], indirect=True, ids=lambda path: path.name)
-@pytest.mark.parametrize("name", ["buffered", "python_fedbuff"])
-def test_a_new_run_has_the_hashes_of_the_release(release: Path, name: str) -> None:
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("release", [FOLDER / SAME_BITS], indirect=True, ids=lambda path: path.name)
+def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Path, name: str) -> None:
     run, complete = run_again(name, 0), fedsim.load(f"complete/{name}")
-    assert_ends_as_in_its_release(run, complete)
+    # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
+    assert_ends_as_in_its_release(run, complete, name == "dadao" and "OPENBLAS_CORETYPE" in os.environ)
+    assert run.settings.items() >= complete.settings.items()
+
+
+@pytest.mark.parametrize("name", ["scaffold", "python_scaffold"])
+@pytest.mark.parametrize("release", [FOLDER / "0.1.0", FOLDER / "0.13.0"], indirect=True, ids=lambda path: path.name)
+def test_log_and_report_name_both_releases(release, name):
+    run = resume(name)
+    begun = f"begun by fedsim {release.name}, and"
+    assert f"{begun} is continued by fedsim {fedsim.__version__}" in (run.path / "run.log").read_text()
+    assert any(f"{begun} finished by fedsim {fedsim.__version__}" in each for each in make_report(run.path).warnings)
+
+
+@pytest.mark.parametrize("name", ["scaffold", "python_scaffold"])
+@pytest.mark.parametrize("release", [FOLDER / "0.1.0", FOLDER / "0.13.0"], indirect=True, ids=lambda path: path.name)
+@pytest.mark.parametrize("writes", [1, 2, 3])
+def test_a_kill_while_the_files_get_the_new_format_loses_nothing(release, name, writes, monkeypatch):
+    replace, done = os.replace, []
+
+    def replace_and_die(source, target):
+        replace(source, target)
+        if Path(target).name in ("identity.json", "config.yaml"):
+            done.append(target)
+        if len(done) == writes:
+            raise SystemExit
+
+    monkeypatch.setattr(os, "replace", replace_and_die)
+    with pytest.raises(SystemExit):
+        resume(name)
+    monkeypatch.setattr(os, "replace", replace)
+    if name in PROGRAMS:
+        simulate(name, out=f"stopped/{name}", resume=True, allow_changes=True)
+    else:
+        assert main(["resume", f"stopped/{name}", "--allow-changes"]) == 0
+    assert_ends_as_in_its_release(fedsim.load(f"stopped/{name}"), fedsim.load(f"complete/{name}"))
 
 
 def test_all_runs_open_whole(release: Path) -> None:
@@ -213,13 +160,14 @@ def test_all_runs_open_whole(release: Path) -> None:
         assert run.manifest["fedsim"] == release.name
         assert sum(run.outcomes.values()) == len(run.events) > len(stopped.events) > 0
         assert run.model
+        assert all(each.manifest["config_sha256"] == config_sha256(each.config) for each in (run, stopped))
         assert ": finished " in run.describe()
         assert "unfinished" in stopped.describe()
 
 
 def test_a_stored_architecture_predicts_with_its_weights() -> None:
-    run = fedsim.load(unpacked("0.4.0") / "complete/distilled")
-    table = pd.read_csv(unpacked("0.4.0") / "table.csv")[["a", "b", "c"]]
+    run = fedsim.load(unpacked("0.13.0") / "complete/distilled")
+    table = pd.read_csv(unpacked("0.13.0") / "table.csv")[["a", "b", "c"]]
     bias, weight = sorted(load_file(run.path / "architectures/0.safetensors").values(), key=torch.numel)
     expected = (torch.tensor(table.to_numpy()).float() @ weight.T + bias).softmax(1)
     assert run.predict(table, architecture=0).iloc[:, -1].tolist() == pytest.approx(expected[:, 1].tolist(), abs=1e-5)
@@ -232,6 +180,7 @@ def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]
     assert len(as_groups("complete")) == len(names_in(release))
 
 
+@pytest.mark.parametrize("release", releases_with("sweep"), indirect=True)
 def test_a_sweep_skips_complete_members_and_continues_stopped_ones(release: Path) -> None:
     (complete,) = Path("sweep").glob("*/manifest.json")
     manifest = complete.read_bytes()
@@ -274,25 +223,8 @@ def test_a_study_that_was_stopped_while_its_budget_was_raised_goes_on(release: P
     assert len(runs) == 4
     for run in runs:
         assert "run resumed at" in (run.path / "run.log").read_text()
-        assert_ends_as_in_its_release(run, fedsim.load(f"raised/complete/final/{run.path.name}"))
-
-
-@pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)
-def test_every_setting_that_a_class_has_gained_has_an_implied_value(folder: Path) -> None:
-    """A failure means that stored runs of this class no longer match new ones; see ``OLD_BEHAVIOUR``."""
-    settings, present = json.loads((folder / "settings.json").read_text()), default_settings()
-    unmatched = {}
-    for kind, marks in (("command", {}), ("python", {"stop": None})):
-        for choice in settings[kind].keys() & present[kind].keys():
-            group = choice.partition("=")[0]
-            old, new = {group: settings[kind][choice], **marks}, {group: present[kind][choice], **marks}
-            changed = changed_settings((old, {"code_sha256": "old"}), (new, implied_by(new)))
-            # A default may change: stored runs have the old value.
-            unmatched[kind, choice] = [each for each in changed if re.search(r"unset|_target_", each)]
-            if kind == "command":
-                assert completed(old)[group].keys() >= new[group].keys()
-    assert len(unmatched) > 300
-    assert {choice: keys for choice, keys in unmatched.items() if keys} == {}
+        (twin,) = Path("raised/complete/final").glob(f"{run.path.name.rpartition('_')[0]}_*")
+        assert_ends_as_in_its_release(run, fedsim.load(twin))
 
 
 @pytest.mark.parametrize("folder", RELEASES, ids=lambda path: path.name)
