@@ -12,7 +12,7 @@ from support.written_runs import made_up_run as run
 from fedsim.core.errors import ConfigError
 from fedsim.report.computed.comparison import backhaul_of, compare
 from fedsim.report.computed.measures import deciding_measure, rankings
-from fedsim.report.computed.run_metrics import how_diverged, late_mean, reversed_metrics, stated_directions
+from fedsim.report.computed.run_metrics import how_diverged, late_mean, stated_directions
 from fedsim.report.computed.summaries import by_seed, cost_difference, totals
 from fedsim.report.computed.targets import Target, check_level, choose_target, cost_to_target, first_reaching
 from fedsim.runs.grouping.paired import Value
@@ -59,27 +59,6 @@ def test_a_last_gap_is_a_divergence_only_if_the_summary_says_so():
     assert [bool(how_diverged(run(loss=[1, 8], mine=[0, 1], summary=each))) for each in ({}, stated)] == [True, False]
     assert stated_directions(run(loss=[1], summary=stated)) == {"mine": "larger"}
     assert stated_directions(run(loss=[1], summary={"better": "larger"})) == {}
-
-
-@pytest.mark.parametrize(
-    ("name", "worst", "is_reversed"),
-    [("accuracy", 0.6, True), ("accuracy", 0.4, False), ("accuracy", 0.5, False), ("accuracy", 0.5 + 1e-8, False),
-     ("accuracy", 0.5 + 1e-5, True), ("error", 0.4, True), ("error", 0.6, False)],
-)  # fmt: skip
-def test_a_worst_tenth_or_a_target_on_the_wrong_side_shows_a_reversed_direction(name, worst, is_reversed):
-    columns = {name: [0.9, 0.1, 0.5], f"val_{name}": [0.9, 0.1, 0.5]}
-    with_worst = run(**columns, **{f"{name}_worst": [0.0, 1.0, worst]})
-    assert reversed_metrics(with_worst) == [name] * is_reversed
-    for stopped in ("target", "rounds"):
-        found = reversed_metrics(run(config={"target": worst}, summary={"stopped": stopped}, **columns))
-        assert found == [f"val_{name}"] * (is_reversed and stopped == "target")
-    shown = compare({"A": [with_worst], "B": [run(**columns)]}, [Target(name, name, None, False)], {}).worst
-    assert {label: each.mean for label, each in shown.items()} == ({} if is_reversed else {"A": worst})
-
-
-def test_a_metric_of_unknown_direction_is_never_reversed():
-    assert [reversed_metrics(run(mine=[0.5], mine_worst=[each])) for each in (0.4, 0.6)] == [[], []]
-    assert reversed_metrics(run(mine=[0.5], mine_worst=[0.4], summary={"better": {"mine": "smaller"}})) == ["mine"]
 
 
 def test_a_streak_skips_gaps_and_the_level_itself_counts():

@@ -276,7 +276,7 @@ def test_runs_that_differ_in_seed_place_and_execution_are_one_group(tmp_path: Pa
     ],
 )
 def test_anything_else_keeps_runs_apart(tmp_path: Path, changed: dict[str, Any], label: str) -> None:
-    plain = {"local": {"lr": 0.1, "steps": [1, 2]}, "network": None}
+    plain = {"local": {"lr": 0.1, "steps": [1, 2]}, "network": {"_target_": "fedsim.devices.network.NoNetwork"}}
     write_run(tmp_path / "a", seed=0, **plain)
     write_run(tmp_path / "b", seed=1, **(plain | changed))
     groups = groups_of(tmp_path)
@@ -306,7 +306,7 @@ def test_unlike_weighting_batch_size_and_local_work_are_said(
     """By what the runs did: 50 or 52 examples per update are alike, 100 are not."""
     made = {
         "a": (FEDAVG | {"weighting": "samples"}, {"batch_size": 10}, 50),
-        "b": (FEDBUFF | {"weighting": "uniform"}, {"train": {"batch_size": 10}}, 52),  # begun in Python
+        "b": (FEDBUFF | {"weighting": "uniform"}, {"batch_size": 10}, 52),
         "c": ({"_target_": "mine.Own"}, {"batch_size": None}, 100),
     }
     for name, (strategy, local, examples) in made.items():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 
 import pytest
@@ -60,8 +59,8 @@ def test_functions_are_told_apart_by_their_models(tmp_path):
 def test_runs_that_differ_in_a_closure_are_kept_and_repeated_ones_are_not():
     runs = [simulated(maker(2, scale=scale), seed) for seed in (0, 1) for scale in (1.0, 2.0)]
     assert as_groups(runs) == {"model.scale=1": runs[::2], "model.scale=2": runs[1::2]}
-    for run in runs:  # as in earlier releases
-        del run.manifest["settings"]
+    for run in runs:  # as if the objects had hidden the difference
+        del run.manifest["about_settings"]["evidence"]
     lines = []
     groups = as_groups([*runs, runs[0]], lines.append)
     assert groups == {"fedavg": runs[::2], "fedavg #2": runs[1::2]}
@@ -73,11 +72,6 @@ def test_a_label_names_no_setting_without_effect(tmp_path):
     assert main(["run", *quick, "cohort=2", "round.over_selection=1.5", f"out={tmp_path}/a"]) == 0
     assert main(["run", *quick, "strategy=dfedavg", "topology=full", f"out={tmp_path}/b"]) == 0
     assert list(as_groups(tmp_path)) == ["dfedavg, topology=full", "fedavg, cohort=2, round.over_selection=1.5"]
-    for path in tmp_path.glob("*/manifest.json"):  # as in earlier releases
-        path.write_text(
-            json.dumps({key: each for key, each in json.loads(path.read_text()).items() if key != "unused"})
-        )
-    assert ["topology" in label for label in as_groups(tmp_path)] == [True, False]
 
 
 def test_labels_of_the_user(tmp_path):
@@ -116,7 +110,8 @@ def test_a_budget_cut_short_and_several_releases_get_one_line_each(tmp_path):
             settings = {"rounds": 100, "time_limit": 300, "lr": lr}
             path = write_run(tmp_path / f"{lr}{seed}", seed=seed, manifest=manifest, **settings)
             (path / "summary.json").write_text('{"stopped": "rounds"}')
-    releases, budget = make_report(tmp_path).warnings
+    releases, budget, corrections = make_report(tmp_path).warnings
+    assert "CHANGELOG.md" in corrections
     assert releases.startswith("groups lr=1; lr=2: runs differ in fedsim (0.1.0, 0.2.0), python (3.10, 3.11)")
     assert budget.startswith("groups lr=1; lr=2: rounds=100 ended the run before time_limit=300; set rounds=null")
 
@@ -133,8 +128,9 @@ def test_a_list_of_groups_cannot_lead_out_of_its_folder(tmp_path):
 
 def test_grouping_makes_a_linear_number_of_calls():
     def calls(count):
-        manifest = {"implied": {"local": {"lr": 0.1}}, "unused": []}
-        runs = [Run(None, {"seed": 0, "local": {"_target_": "a.B", "lr": lr}}, manifest) for lr in range(count)]
+        about = {"about_settings": {"implied": {"local": {"lr": 0.1}}}, "unused": []}
+        configs = [{"seed": 0, "local": {"_target_": "a.B", "lr": lr}} for lr in range(count)]
+        runs = [Run(None, each, {"settings": each, **about}) for each in configs]
         events, before = [], sys.getprofile()
         sys.setprofile(lambda *_: events.append(None))
         try:

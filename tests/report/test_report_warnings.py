@@ -32,21 +32,6 @@ def classification(**settings):
     return fedsim.Classification(Dataset.from_arrays(x, x[:, :3].argmax(1)), Logistic(), **settings)
 
 
-@pytest.mark.parametrize("better", ["larger", "smaller"])
-@pytest.mark.parametrize(("target", "client_test"), [(0.2, 0), (None, 0.3)])
-def test_a_stored_run_with_a_reversed_metric_is_named(better, target, client_test, tmp_path, capsys):
-    """0.1.0 took larger errors to be better, and stored no direction."""
-    problem = classification(metrics=[top1_error], better=better, client_test=client_test)
-    stop, every = fedsim.Stop(rounds=20, target=target), 20 if client_test else 0
-    fedsim.simulate(FedAvg(), problem, stop=stop, clients=5, client_eval_every=every, out=tmp_path / "run")
-    for name, key in (("summary.json", "better"), ("manifest.json", "format")):
-        content = json.loads((tmp_path / "run" / name).read_text())
-        del content[key]
-        (tmp_path / "run" / name).write_text(json.dumps(content))
-    assert main(["report", str(tmp_path), "--format", "markdown"]) == 0
-    assert ("the wrong way round" in capsys.readouterr().err) == (better == "larger")
-
-
 def test_groups_with_different_problems_get_a_warning(tmp_path, capsys):
     for problem in (fedsim.Quadratic(), fedsim.LeastSquares()):
         fedsim.simulate(

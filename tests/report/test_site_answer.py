@@ -128,7 +128,7 @@ def test_the_concordance_index_is_explained(groups) -> None:
 def test_missing_seeds_are_named(groups, tmp_path) -> None:
     run = groups["Together"][0]
     copy = shutil.copytree(run.path, tmp_path / "old", ignore=shutil.ignore_patterns("sites.parquet"))
-    older = replace(run, path=copy, config={**run.config, "seed": 1})
+    older = replace(run, path=copy, manifest={**run.manifest, "settings": {**run.manifest["settings"], "seed": 1}})
     verdict = " ".join(report_of({**groups, "Together": [*groups["Together"], older]}).verdict)
     assert "Together by site are from only 1 of 2 seeds" in verdict
     assert "unequal (Alone 1, Together 2)" in verdict

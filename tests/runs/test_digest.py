@@ -10,10 +10,8 @@ from types import ModuleType
 
 import pytest
 
-from fedsim.legacy.old_runs.digest import earlier_hashes
 from fedsim.runs.provenance.code.digest import Digest
-from fedsim.runs.provenance.code.given_code import given_code, given_definitions, giving
-from fedsim.runs.provenance.stored_files import CodeVersion
+from fedsim.runs.provenance.code.given_code import given_code, giving
 
 IMPORTS = """
 import argparse, collections, dataclasses, datetime, decimal, enum, fractions, functools, logging, math, cmath, operator
@@ -149,23 +147,3 @@ def test_another_process_has_the_same_hashes():
     output = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": "7"})
     for source, theirs in zip(VALUES, output.decode().split(), strict=True):
         assert hashed(source.replace("?", "1")) == theirs, source
-
-
-def test_only_the_runs_of_earlier_releases_are_compared_by_the_earlier_hashes():
-    def version(source):
-        with giving({"used": defined(source)}):
-            return given_definitions(["__main__.used"])["__main__.used"].version
-
-    first, other_range, other_number = map(version, ("V = range(1), 1", "V = range(3), 1", "V = range(1), 3"))
-    assert not first.matches(other_range)
-    with_files, without_files = first.earlier
-    for stored in (CodeVersion(with_files, with_files), CodeVersion("other comments", without_files)):
-        assert [stored.matches(each) for each in (first, other_range, other_number)] == [True, True, False]
-
-
-def test_the_oldest_hash_of_a_schedule_is_that_without_the_later_warmup():
-    present, old = (defined("V = fedsim.optimizers.StepDecay()")() for _ in range(2))
-    del vars(old)["warmup"]
-    ours, theirs = (earlier_hashes(each, Digest(each)) for each in (present, old))
-    assert ours[0] == theirs[0]
-    assert ours[1] != theirs[1]

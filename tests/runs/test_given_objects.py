@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import shutil
 from argparse import Namespace
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, make_dataclass
@@ -14,15 +13,12 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 from pydantic import create_model
-from support import given_method, stored_runs
-from support.releases import unpacked
 from support.stored_runs import stop
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR
 
 import fedsim
-from fedsim.legacy.old_runs.given import converted, doubt
-from fedsim.runs.grouping.corrections import corrections_since
+from fedsim.formats.given import todays_changes
 from fedsim.runs.provenance.identity import settings_of
 from fedsim.runs.storage import given_objects
 from fedsim.strategies.fedavg import FedAvg
@@ -251,44 +247,11 @@ def test_a_notebook_loses_only_the_rows_that_a_failed_run_added_after_its_checkp
     assert rows == [0, 0, 1, "note", 2, 3, 4]
 
 
-@pytest.mark.usefixtures("signals")
-def test_a_run_of_0_6_with_a_module_is_computed_again_beside_its_folder(tmp_path, capsys):
-    def simulate(**more):
-        return stored_runs.simulate("python_given", strategy=given_method.Freezing(), **more)
-
-    old = shutil.copytree(unpacked("0.6.0") / "frozen", tmp_path / "run")
-    files = {path: path.read_bytes() for path in old.rglob("*") if path.is_file()}
-    with pytest.raises(KeyboardInterrupt):
-        simulate(out=old, resume=True, allow_changes=True, observer=stop)
-    assert "was frozen or had a gradient; it is computed again" in capsys.readouterr().err
-    run = simulate(out=old, resume=True)
-    assert run.path.name == "run_recomputed"
-    assert "run resumed at" in (run.path / "run.log").read_text()
-    assert run.manifest["model_sha256"] == simulate().manifest["model_sha256"]
-    assert files == {path: path.read_bytes() for path in old.rglob("*") if path.is_file()}
-
-
 def test_a_list_of_0_6_is_only_restored_where_no_other_row_can_be_lost():
     given = {"rows": (1, ["b"])}
     for rows in ([], ["a"], ["a", "b"]):
-        assert doubt(given, {"rows": rows}, True) is None
-        assert converted(given, {"rows": rows}) == [("rows", "rows", {1: "b"})]
-    assert "other runs" in doubt(given, {"rows": ["a", "c", "d"]}, True)
-    assert converted(given, {"rows": ["a", "c", "d"]}) == [("rows", "items", ({1: "b"}, [2]))]
-
-
-def test_sets_and_functions_of_0_6_are_in_doubt_only_with_other_members_or_attributes():
-    assert doubt({"seen": {1, 2}}, {"seen": {1}, "rate": lambda: 1}, True) is None
-    assert "members of seen" in doubt({"seen": {1, 2}}, {"seen": {3}}, True)
-    assert "attributes of rate" in doubt({}, {"rate": with_attribute(lambda: 1)}, True)
-
-
-@pytest.mark.parametrize("log", ["run begins", "run resumed at 1 s"])
-def test_reports_mark_a_run_with_a_module_that_0_6_has_resumed(log, tmp_path):
-    (tmp_path / "run.log").write_text(log)
-    config = {"stop": {}, "strategy": {"_target_": "mine.Server", "module": {"_target_": "mine.Net", "weights": {}}}}
-    found = corrections_since(fedsim.Run(tmp_path, config, {"fedsim": "0.6.0"}))
-    assert any("thawed" in each.text for each in found) == ("resumed" in log)
+        assert todays_changes(given, {"rows": rows}) == [("rows", "rows", {1: "b"})]
+    assert todays_changes(given, {"rows": ["a", "c", "d"]}) == [("rows", "items", ({1: "b"}, [2]))]
 
 
 class WithGraph(FedAvg):

@@ -206,8 +206,7 @@ def test_a_resumed_run_keeps_its_noise_and_what_it_clips(noise_by: str, tmp_path
 def test_seeds_with_different_noise_have_one_configuration() -> None:
     runs = [simulate(fedavg(), GaussianNoise(epsilon=8), seed=seed, stop=Stop(rounds=20)) for seed in range(4)]
     assert len({run.guarantee.noise_multiplier for run in runs}) > 1
-    means = [{**run.setting("strategy.aggregator"), "randomness": None} for run in runs]
-    assert all(each == means[0] for each in means)
+    assert all(each.config | {"seed": 0} == runs[0].config for each in runs)
 
 
 @pytest.mark.parametrize(
@@ -315,7 +314,7 @@ def test_a_stored_epsilon_that_was_too_small_is_marked() -> None:
 
 @pytest.mark.parametrize("entry", [None, [], {"epsilon": "x"}, {"epsilon": 1, "neighbours": []}])
 def test_a_damaged_summary_has_no_guarantee(entry: Any) -> None:
-    assert guarantee_of({}, {"privacy": entry}) is None
+    assert guarantee_of({"privacy": entry}) is None
 
 
 def test_a_stored_checkpoint_ends_with_the_true_epsilon(tmp_path: Any) -> None:

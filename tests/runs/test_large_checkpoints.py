@@ -5,27 +5,19 @@ from __future__ import annotations
 import errno
 import gc
 import itertools
-import json
 import os
-import shutil
 import tracemalloc
 import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
 from support import hashes
-from support.releases import unpacked
-from support.stored_runs import COMMANDS, stopped_command
 
 import fedsim
-from fedsim.cli.main import main
-from fedsim.configuration.assemble import Assembly
 from fedsim.core import files
-from fedsim.runs.loading import IDENTITY_FILE
 from fedsim.runs.storage import checkpoint, recorder
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.strategies.fedavg import FedAvg
@@ -171,45 +163,3 @@ def test_only_the_default_interval_grows_with_the_usual_duration(
     lines = [line for line in (tmp_path / "run/run.log").read_text().splitlines() if "checkpoint.seconds" in line]
     assert len(lines) == bool(logged)
     assert all(logged in line for line in lines)
-
-
-@pytest.mark.parametrize(
-    ("name", "words", "expected"),
-    [
-        ("fedadam", "--trust", "auto"),
-        ("fedadam", "", "auto"),
-        ("fedadam", "checkpoint.seconds=60 --trust", 60),
-        ("dynamic", "--trust", 30),
-        ("new", "", 60),
-    ],
-)
-def test_the_default_of_earlier_releases_resumes_as_auto(tmp_path, monkeypatch, capsys, name, words, expected):
-    monkeypatch.chdir(tmp_path)
-    if name == "new":
-        stopped_command(f"{COMMANDS['fedadam']} checkpoint.seconds=60 out=run")
-    else:
-        shutil.copytree(unpacked("0.7.0") / "stopped" / name, "run")
-        shutil.copy(unpacked("0.7.0") / "table.csv", ".")
-    with mock.patch("fedsim.cli.run.Assembly", wraps=Assembly) as built:
-        assert main(["resume", "run", *words.split(), "--allow-changes"]) == 0
-    assert built.call_args.args[0]["checkpoint"]["seconds"] == expected
-    assert "taken from this command line" not in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("release", "expected"), [("0.7.0", "auto"), (fedsim.__version__, 60)])
-def test_the_default_of_an_earlier_deployment_resumes_as_auto(tmp_path, monkeypatch, release, expected):
-    from fedsim.flower.messages import DeploymentConfig
-    from fedsim.flower.server_app import deploy
-
-    def without_nodes(launch, run_config, *_, **__):
-        deploy(SimpleNamespace(get_nodes=list), DeploymentConfig.parse(run_config))
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fedsim.cli.deploy.run_locally", without_nodes)
-    settings = "problem=least_squares clients=2 cohort=2 checkpoint.seconds=60 deployment.wait_seconds=0 out=run"
-    main(["deploy", *settings.split(), "--local", "2"])
-    identity = Path("run", IDENTITY_FILE)
-    identity.write_text(json.dumps(json.loads(identity.read_text()) | {"fedsim": release}))
-    with mock.patch("fedsim.cli.resume.run_locally") as resumed:
-        assert main(["resume", "run", "--allow-changes"]) == 0
-    assert DeploymentConfig.parse(resumed.call_args.args[1]).config["checkpoint"]["seconds"] == expected

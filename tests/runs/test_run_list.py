@@ -31,7 +31,7 @@ def folder(tmp_path_factory):
     return root
 
 
-@pytest.mark.parametrize("release", ["1f05eae", *(f"0.{minor}.0" for minor in range(1, 13))])
+@pytest.mark.parametrize("release", ["1f05eae", "0.1.0", "0.2.0", "0.13.0"])
 def test_stored_sweeps_have_the_values_of_their_index(release):
     path = unpacked(release) / "sweep"
     table, index = fedsim.load(path).table, pd.read_parquet(path / "index.parquet")
@@ -41,7 +41,7 @@ def test_stored_sweeps_have_the_values_of_their_index(release):
     assert table[table["status"] == "complete"][names].to_numpy().tolist() == index[names].to_numpy().tolist()
 
 
-@pytest.mark.parametrize("study", ["0.2.0/study", "0.4.0/study", "0.4.0/folds"])
+@pytest.mark.parametrize("study", ["0.2.0/study", "0.13.0/study", "0.13.0/folds"])
 def test_a_study_has_the_runs_and_numbers_of_its_report(study):
     release, name = study.split("/")
     path = unpacked(release) / name / "complete"
@@ -57,7 +57,7 @@ def test_a_study_has_the_runs_and_numbers_of_its_report(study):
 
 
 def test_a_report_counts_a_run_once_and_answers_claims_only_with_all_runs(tmp_path):
-    path = shutil.copytree(unpacked("0.4.0") / "study/complete", tmp_path / "study")
+    path = shutil.copytree(unpacked("0.13.0") / "study/complete", tmp_path / "study")
     listed = json.loads((path / "cases.json").read_text())
     listed["cases"][0]["claims"] = [vars(Claim("FedBuff is better.", "FedBuff", ["FedAvg"], "final"))]
     (path / "cases.json").write_text(json.dumps(listed))
@@ -135,12 +135,3 @@ def test_cells_show_text_as_text(folder):
     assert all(
         "<script>" not in html and "mathjax_ignore" in html for html in (runs._repr_html_(), runs[0]._repr_html_())
     )
-
-
-def test_a_group_gives_its_name_and_still_its_settings(folder):
-    run = fedsim.load(folder)[0]
-    name = run.setting("strategy")
-    assert name == "fedbuff"
-    assert set(run.metrics.assign(strategy=name)["strategy"]) == {"fedbuff"}
-    assert name["buffer_size"] == name.get("buffer_size") == dict(name)["buffer_size"] == 1
-    assert "buffer_size" in name

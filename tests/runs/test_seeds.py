@@ -16,7 +16,7 @@ from torch.utils.data import Subset, TensorDataset
 import fedsim
 from fedsim import Dataset
 from fedsim.cli.main import main
-from fedsim.data.partitions import Iid, Natural, Partition, PartitionFile
+from fedsim.data.partitions import Natural, Partition, PartitionFile
 from fedsim.optimizers import StepDecay
 from fedsim.problems.models import Mlp
 from fedsim.report import make_report
@@ -150,13 +150,3 @@ def test_an_old_run_changes_no_group_of_new_runs(old):
     runs = [stored_runs.simulate("python_scaffold", strategy=each, seed=seed) for seed, each in enumerate(methods, 1)]
     assert seeds(runs) == [[1, 2], [3, 4], [5]]
     assert seeds([*runs, unpacked("0.5.0") / "complete" / old]) == [[0], [1, 2], [3, 4], [5]]
-
-
-def test_an_old_run_is_no_seed_of_runs_with_a_fixed_partition(monkeypatch):
-    monkeypatch.chdir(unpacked("0.5.0"))
-    runs = []
-    for seed, fixed in ((1, 7), (2, None)):
-        problem = fedsim.Classification(stored_runs.several().data, Mlp(4), Iid(seed=fixed))
-        runs.append(stored_runs.simulate("python_narrow", problem=problem, seed=seed))
-    assert seeds(["complete/python_narrow", runs[0]]) == [[0], [1]]
-    assert seeds(["complete/python_narrow", *runs]) == [[0, 2], [1]]

@@ -18,6 +18,7 @@ from fedsim.runs.grouping.labels import strategy_name
 from fedsim.runs.grouping.run_values import ComparedSettings
 from fedsim.runs.provenance.python_models import WEIGHTS
 from fedsim.runs.reference import is_reference
+from fedsim.runs.results import setting_or_choice
 
 SIMILAR_WORK = 1.1
 """If groups differ by more than this factor in examples per update, there is a warning about unequal local work."""
@@ -71,7 +72,8 @@ def _unequal_edges(runs: Sequence[Run]) -> Iterator[str]:
 
 
 def _unequal_batches(groups: Groups, firsts: Sequence[Run]) -> Iterator[str]:
-    sizes = {str(run.setting("local.batch_size") or "all examples") for run in firsts if run.setting("local")}
+    rules = [run.setting("local") or {} for run in firsts]
+    sizes = {str(rule["batch_size"] or "all examples") for rule in rules if "batch_size" in rule}
     if len(sizes) > 1 and not _is_swept(groups, "local.batch_size"):
         line = f"groups differ in batch size ({', '.join(sorted(sizes))}); give all the same local.batch_size"
         yield Warned(line, "unequal batch sizes")
@@ -83,7 +85,7 @@ def _columns(groups: Groups, firsts: Sequence[Run]) -> list[Groups]:
     keys = keys if len(set(map(strategy_name, firsts))) > 1 else keys[:1]  # one method is ranked by these settings
     columns: dict[str, dict[str, Sequence[Run]]] = defaultdict(dict)
     for label, runs in groups.items():
-        columns[str([runs[0].setting(key) for key in keys])][label] = runs
+        columns[str([setting_or_choice(runs[0], key) for key in keys])][label] = runs
     return list(columns.values())
 
 
@@ -123,7 +125,7 @@ def _is_swept(groups: Groups, key: str) -> bool:
     """Return whether the labels name a setting, and all strategies have the same values of it, as in an ablation."""
     tried = defaultdict(set)
     for run, *_ in groups.values():
-        tried[strategy_name(run)].add(str(run.setting(key)))
+        tried[strategy_name(run)].add(str(setting_or_choice(run, key)))
     is_named = all(f"{key.removeprefix('strategy.')}=" in label for label in groups)
     return is_named and len(set(map(frozenset, tried.values()))) == 1
 

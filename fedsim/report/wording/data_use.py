@@ -11,6 +11,7 @@ from fedsim.core.warning_kinds import Warned
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups
+from fedsim.runs.results import setting_or_choice
 
 __all__: list[str] = []
 
@@ -22,7 +23,7 @@ def data_use_warnings(groups: Groups) -> list[str]:
     alike: dict[str, dict[str, Run]] = defaultdict(dict)
     for label, runs in without_references(groups).items():
         if use := _use(runs[0]):
-            alike[_text([str(runs[0].setting("data")), use.get("shape")])][label] = runs[0]
+            alike[_text([str(setting_or_choice(runs[0], "data")), use.get("shape")])][label] = runs[0]
     return [line for runs in alike.values() for line in (*_unlike_scaling(runs), *_unlike_held_out(runs))]
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run
+from fedsim.runs.results import setting_or_choice
 from fedsim.studies.definition.study import Limitation
 from fedsim.studies.definition.values import value_text
 
@@ -35,7 +36,7 @@ def holding(limitations: Sequence[Limitation], groups: Mapping[str, Sequence[Run
     """Return the texts of the limitations for which some method has all settings of ``when``."""
 
     def has(run: Run, when: Mapping[str, Any]) -> bool:
-        return all(_matches(run.setting(key), wanted) for key, wanted in when.items())
+        return all(_matches(setting_or_choice(run, key), wanted) for key, wanted in when.items())
 
     return [each.text for each in limitations if any(has(runs[0], each.when) for runs in groups.values())]
 
