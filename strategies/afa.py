@@ -79,7 +79,6 @@ class AfaCd(Strategy):
     schedule_server_lr = False
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
     good_rate_times_staleness = 1.0  # c; measured with 50 and 100 clients on the default problem
-    # Initial state, also for checkpoints of earlier releases.
     tasks_counted, tasks_counted_at = 0, -1.0  # A, and the time at which it was counted
     sum_of_auto_rates = 0.0
     has_given_hint = False

@@ -56,7 +56,7 @@ def check_numbers(rule: LocalSGD, numbers: Numbers) -> None:
 
 
 def changes_admm_penalty(rule: LocalSGD, numbers: Numbers) -> bool:
-    """Return whether numbers give FedADMM's clients another rho, with which they sent wrong updates before 0.8.0."""
+    """Return whether numbers give FedADMM's clients another rho."""
     return is_admm(rule) and not getattr(rule, "released", False) and "penalty" in dict(numbers)
 
 

@@ -32,9 +32,7 @@ def check_class_attributes(rule: Any) -> None:
         is_equal = isinstance(value, (int, float, str, tuple)) and value == each.default
         if value is each.default or is_equal:
             continue
-        if each.name == "drop_last":  # subclasses had this name before it was a setting
-            rule.drop_last = rule.drop_last or value is True
-        elif each.init and not hasattr(value, "__set__"):
+        if each.init and not hasattr(value, "__set__"):
             name = type(rule).__name__
             raise ConfigError(
                 f"{name}.{each.name}={value}: has no effect without a type; write {each.name}: {each.type} = "

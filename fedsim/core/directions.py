@@ -162,13 +162,3 @@ def direction_of_target(target_metric: tuple[str, str] | None) -> dict[str, str]
         return {}
     column, side = target_metric
     return {column.removeprefix("val_"): "larger" if side == "above" else "smaller"}
-
-
-def is_rising(metric: str) -> bool:
-    """Whether larger values of a metric are better, according to its name."""
-    return direction(metric) == "larger"
-
-
-def is_unclear(metric: str) -> bool:
-    """Whether the name of a metric does not tell if larger or smaller values are better."""
-    return direction(metric) is None

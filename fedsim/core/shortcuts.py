@@ -52,7 +52,7 @@ def ending_override(
             break
         originals = members.get("_originals")  # only fedsim's classes have them
         for name in sorted(names & members.keys()):
-            # The static methods of earlier releases are attached after the class is defined.
+            # `originals` has what `getattr` returns, which is never the static or class method itself.
             is_static = isinstance(members[name], staticmethod | classmethod)
             if originals is not None and not is_static and members[name] is not originals.get(name):
                 return Override(owner, name, is_assigned=True)

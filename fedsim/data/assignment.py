@@ -33,15 +33,15 @@ class Assignment(NamedTuple):
         return examples if self.rows is None else examples[self.rows]
 
 
-def assign_training(name: str, clients: Any, count: int, has_test: bool, merge: bool = False) -> Assignment:
-    """Read the argument ``clients`` for ``count`` training examples; for ``merge``, see :func:`number_clients`."""
+def assign_training(name: str, clients: Any, count: int, has_test: bool) -> Assignment:
+    """Read the argument ``clients`` for ``count`` training examples."""
     where = f"{name}: clients"
     if clients is None:
         return Assignment(None, None, None)
     if (by_client := _as_mapping(clients, count)) is None:
-        return Assignment(None, *number_clients(where, clients, merge))
+        return Assignment(None, *number_clients(where, clients))
     rows, owners = _rows_and_owners(where, by_client, count)
-    ids, names = number_clients(where, list(by_client), merge)
+    ids, names = number_clients(where, list(by_client))
     if empty := [key for key, indices in by_client.items() if not len(indices)]:
         warn_once(f"{where}: {listed(empty)} without training examples, left out; later clients move up in a run")
     used, notes = len(np.unique(rows)), []

@@ -12,7 +12,6 @@ import pandas as pd
 
 from fedsim.core.errors import warn_once
 from fedsim.data.labels import is_answer
-from fedsim.data.reading import step
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.settings import ColumnRoles
 from fedsim.data.tables.table import Table, as_text
@@ -26,7 +25,6 @@ _MESSAGES = re.compile(r"""\s*\[\s*\{(?=.*["'](role|from)["']\s*:)(?=.*["'](cont
 """The beginning of a list of messages that is written as a text."""
 
 
-@step
 def are_chats(tables: Sequence[Table], prompts: Sequence[Any], answers: Sequence[Any], context: Any) -> bool:
     """Return whether prompts and answers need a chat template: if they are messages, or come with ``context``."""
     if context:

@@ -178,10 +178,6 @@ class Encoding:
         return standardised(channels, channels[:0], self.moments)[0].reshape(x.shape)
 
 
-EARLIER = Encoding(inputs={"kind": "fedsim 0.2.0"})
-"""Stands for the way in which fedsim 0.1.0 read files, with its mistakes. Runs that it began are resumed with it."""
-
-
 def _above_one(x: Tensor, high: float, where: str) -> Tensor:
     """Convert values up to ``high > 1`` for a model that was trained on 0 to 1: to bytes, or to floats of its scale.
 

@@ -37,7 +37,7 @@ class Ties:
     def of(self, rows: Indices) -> Ties:
         """Return the ties of some examples."""
         groups, times = (None if each is None else each[rows] for each in (self.groups, self.times))
-        return Ties(groups, times, self.keeps_large)
+        return Ties(groups, times)
 
     @property
     def too_few(self) -> str:

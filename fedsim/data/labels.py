@@ -74,32 +74,33 @@ def _numbers_or_texts(where: str, y: Any) -> NDArray[Any]:
     return items if items.dtype.kind == "U" and items.size else whole_numbers(where, items, bits=63).numpy()
 
 
-def _as_numbers(arrays: list[NDArray[Any]], merge: bool) -> tuple[list[NDArray[Any]], dict[int, str]]:
+def _as_numbers(arrays: list[NDArray[Any]]) -> tuple[list[NDArray[Any]], dict[int, str]]:
     """Convert arrays of labels or ids to whole numbers if all texts in them are such numbers, and otherwise to texts.
 
     So arrays of texts and of numbers give the same classes. Texts stay texts if two of them are the same number, as
-    ``007`` and ``7`` are, unless ``merge``. The second result has the text of each number if any is written unusually.
+    ``007`` and ``7`` are. The second result has the text of each number if any is written unusually.
     """
     texts = {text for each in arrays if each.dtype.kind == "U" for text in np.unique(each).tolist()}
     try:
         written = {int(text): text for text in texts}
-        if merge or len(written) == len(texts):
-            is_usual = merge or all(str(number) == text for number, text in written.items())
+        if len(written) == len(texts):
+            is_usual = all(str(number) == text for number, text in written.items())
             return [each.astype(np.int64) for each in arrays], {} if is_usual else written
     except (ValueError, OverflowError):
         pass
     return [each.astype(str) for each in arrays], {}
 
 
-def were_merged(names: Any) -> bool:
-    """Return whether fedsim 0.1.0 took two of these names of classes or clients for the same number."""
-    if not names or not isinstance(names, tuple):
+def has_equal_numbers(names: Any) -> bool:
+    """Return whether all names of classes or clients are whole numbers, and two the same, as ``007`` and ``7`` are."""
+    try:
+        return isinstance(names, tuple) and len(set(map(int, names))) < len(names)
+    except (TypeError, ValueError):
         return False
-    return len(np.unique(_as_numbers([np.array(names)], merge=True)[0][0])) < len(names)
 
 
 def number_classes(
-    name: str, train: Any, test: Any, label_names: Sequence[Any] | None, merge: bool = False
+    name: str, train: Any, test: Any, label_names: Sequence[Any] | None
 ) -> tuple[list[Tensor], int, tuple[Any, ...] | None]:
     """Convert labels of any kind to classes ``0 .. k - 1``.
 
@@ -113,7 +114,6 @@ def number_classes(
         label_names: the label of each class, in the order of the classes; None for the labels that occur in ``train``.
             If the labels are whole numbers and ``label_names`` are texts, the labels are the classes ``0 .. k - 1``,
             and the texts are their names.
-        merge: whether texts for the same number, such as ``007`` and ``7``, are one class, as in fedsim 0.1.0.
 
     Returns:
         The classes of the training examples and, unless ``test`` is None, of the test examples, int64 each; the number
@@ -124,11 +124,11 @@ def number_classes(
     """
     arrays = {f"{name}: y_train": train} | ({} if test is None else {f"{name}: y_test": test})
     given = [_numbers_or_texts(where, each) for where, each in arrays.items()]
-    labels, written = _as_numbers(given, merge)
+    labels, written = _as_numbers(given)
     if label_names is None:
         label_of_class = _labels_of_classes(labels)
     else:
-        (label_of_class,), written = _as_numbers([_numbers_or_texts(f"{name}: label_names", list(label_names))], merge)
+        (label_of_class,), written = _as_numbers([_numbers_or_texts(f"{name}: label_names", list(label_names))])
         if len(np.unique(label_of_class)) < len(label_of_class):
             raise ConfigError(f"{name}: label_names has a label twice")
         if label_of_class.dtype.kind == given[0].dtype.kind == "U" and np.isin(given[0], label_of_class).any():
@@ -177,14 +177,13 @@ def _find_classes(where: str, labels: NDArray[Any], label_of_class: NDArray[Any]
     return torch.from_numpy(classes)
 
 
-def number_clients(where: str, ids: Any, merge: bool = False) -> tuple[Tensor, ClientNames | None]:
+def number_clients(where: str, ids: Any) -> tuple[Tensor, ClientNames | None]:
     """Convert the ids of natural clients, whole numbers or texts ``[n]``, to numbers, int64 ``[n]``.
 
     Whole numbers from 0 to 2^31 - 1 stay as they are. Other ids are numbered in order of their first example.
-    The second result contains the id of each number, or is None if the ids have not changed. ``merge`` is that of
-    :func:`number_classes`.
+    The second result contains the id of each number, or is None if the ids have not changed.
     """
-    (given,), written = _as_numbers([_numbers_or_texts(where, ids)], merge)
+    (given,), written = _as_numbers([_numbers_or_texts(where, ids)])
     if given.dtype.kind == "i" and 0 <= given.min() <= given.max() < 2**31:
         return torch.from_numpy(given), written or None
     sorted_ids, first_examples, positions = np.unique(given, return_index=True, return_inverse=True)

@@ -8,8 +8,9 @@ returns the data. A problem calls :func:`as_source` when it is created, which co
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
 
 from torch.utils.data import StackDataset
@@ -20,7 +21,6 @@ from fedsim.data.encoding import Encoding
 from fedsim.data.examples import is_indexable
 from fedsim.data.hashing import content_sha256
 from fedsim.data.items import Items
-from fedsim.data.reading import step
 from fedsim.data.target_kinds import target_kind
 from fedsim.data.user_sets import NoTensorError, inputs_and_labels, is_array
 
@@ -95,7 +95,6 @@ def _is_huggingface(data: Any) -> bool:
     return hasattr(train, "column_names")  # only data sets of Hugging Face have this attribute
 
 
-@step
 def load_and_hash(
     source: Dataset | Source, targets: str = "classes", encoding: Encoding | None = None
 ) -> tuple[Dataset, str]:
@@ -124,6 +123,12 @@ def load_and_hash(
         )
     data = data if encoding is None else data.with_encoding(encoding)
     return data, content_sha256(data)
+
+
+LOADER: ContextVar[Callable[[Any, str, Encoding | None], tuple[Dataset, str]]] = ContextVar(
+    "loader", default=load_and_hash
+)
+"""The function by which problems load their data. A sweep sets one that shares the data among its runs."""
 
 
 def _train_and_test(data: Any) -> list[Any]:

@@ -50,12 +50,6 @@ def given_moments(mean: Any, std: Any, channels: int) -> Moments | None:
     return tuple(zip(means * (channels // len(means)), deviations * (channels // len(deviations)), strict=True))
 
 
-def standardised_images(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
-    """Standardise the inputs for training and for testing if they are images, and return other inputs unchanged."""
-    pixels = as_pixels(name, train, test)
-    return (train, test) if pixels is None else standardised(*pixels)
-
-
 def as_pixels(name: str, train: Tensor, test: Tensor) -> tuple[Tensor, Tensor] | None:
     """Return images for training and for testing as bytes, or else as floats in 0 to 1; None for other inputs.
 
@@ -115,14 +109,6 @@ def as_bytes(x: Tensor, maximum: int) -> Tensor | None:
             return None
         pixels[start : start + CHUNK] = rounded
     return pixels
-
-
-def standardised_features(train: Tensor, test: Tensor) -> tuple[Tensor, Tensor]:
-    """Standardise each feature of ``train`` and ``test`` by its mean and deviation in ``train``, as float32."""
-    # Each feature becomes a channel with one value per example.
-    as_channels = [part.flatten(1).unsqueeze(-1) for part in (train, test)]
-    new_train, new_test = standardised(as_channels[0], as_channels[1])
-    return new_train.reshape(train.shape), new_test.reshape(test.shape)
 
 
 def standardised(train: Tensor | Bytes, test: Tensor | Bytes, moments: Moments | None = None) -> tuple[Tensor, Tensor]:

@@ -40,8 +40,6 @@ class Known(NamedTuple):
     """The number of classes, from the user or from an encoding that must be used."""
     labels: Names = None
     """The ``known_labels`` of such an encoding."""
-    merge: bool = False
-    """See :func:`~fedsim.data.labels.number_classes`."""
 
 
 class Cell(Enum):
@@ -178,7 +176,7 @@ class Classes(_Numbered):
     @override
     def fit(self, name: str, train: Any, test: Any, known: Known) -> Fitted:
         if known.labels is None:
-            return number_classes(name, train, test, known.names, known.merge)
+            return number_classes(name, train, test, known.names)
         if known.names not in (None, known.labels):  # the labels may be positions
             own, _, _ = number_classes(name, train, test, known.names)
             train, test = (*(np.array(known.names)[each.numpy()] for each in own), None)[:2]
@@ -418,18 +416,10 @@ TARGET_KINDS: dict[str, TargetKind] = {
 }
 """The kinds of labels that a model can learn to predict."""
 
-TARGETS = {name: each.description for name, each in TARGET_KINDS.items()}
-"""The description of each kind."""
-
 
 def target_kind(name: str) -> TargetKind:
     """Return the kind for a value of ``targets``, and reject an unknown one."""
     return TARGET_KINDS[check_choice("targets", name, TARGET_KINDS)]
-
-
-def as_labels(where: str, kind: str, y: Any) -> Tensor:
-    """Convert labels of the ``kind`` with this name, see :meth:`TargetKind.convert`."""
-    return target_kind(kind).convert(where, y)
 
 
 def _converted(kind: TargetKind, name: str, train: Any, test: Any) -> list[Tensor]:

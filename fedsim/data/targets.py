@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.arrays import fixed_split
-from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.encoding import Encoding
 from fedsim.data.target_kinds import Known, target_kind
 
 
@@ -24,8 +24,8 @@ def labels_and_classes(
     :meth:`fedsim.Dataset.from_arrays`.
     """
     names = None if label_names is None else tuple(label_names)
-    known = Known(names, merge=encoding is EARLIER)
-    if encoding is not None and encoding is not EARLIER and encoding.targets == targets:
+    known = Known(names)
+    if encoding is not None and encoding.targets == targets:
         known = Known(names, encoding.classes, encoding.known_labels)
     return target_kind(targets).fit(name, train, test, known)
 

@@ -19,7 +19,7 @@ from fedsim.data.encoding import Encoding
 from fedsim.data.labels import IGNORED, number_classes
 from fedsim.data.summary import listed, shown
 from fedsim.data.tables.oddities import check_rows
-from fedsim.data.tables.settings import CONTEXT, ColumnRoles, as_list, reading_entry
+from fedsim.data.tables.settings import CONTEXT, ColumnRoles, as_list
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.survival import read_survival
 from fedsim.data.tables.table import Table
@@ -129,7 +129,7 @@ def _split_examples(parts: list[list[dict[str, Any]]], split: Split) -> list[lis
 def _described(data: Dataset, tables: Sequence[Table], labels: list[Any], entries: dict[str, Any]) -> Dataset:
     """Return a data set with the notes of its tables, and with ``entries`` in ``encoding.inputs``."""
     notes = dict.fromkeys(note for each in tables for note in each.notes)
-    return data.described(*notes, label=[str(each) for each in labels], **(reading_entry() | entries))
+    return data.described(*notes, label=[str(each) for each in labels], **entries)
 
 
 def _note_left_out(table: Table, names: list[Any], task: str) -> None:

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded, store_setting
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import (
     check_choice,
     check_int,
@@ -62,7 +62,7 @@ class Compute(Overridable, Recorded, ABC):
     """The fixed seconds of a task, one number or ``[clients]``. A subclass may use the name ``startup`` for a time that
     it adds itself."""
 
-    _slow_classes: list[int] | None = None
+    slow_classes: list[int] | None = None
     _speeds_drawn_by: Ids | None = None
     """The client that has drawn the device of each client, ``[clients]``; None if each has its own."""
 
@@ -83,7 +83,7 @@ class Compute(Overridable, Recorded, ABC):
         self.server_update = check_seconds("server_update", server_update, minimum=0)
         self.server_step = check_seconds("server_step", server_step, minimum=0)
         self.server_gflops = check_optional_number("server_gflops", server_gflops, minimum=1e-6)
-        store_setting(self, "slow_classes", _checked_classes(slow_classes))
+        self.slow_classes = _checked_classes(slow_classes)
 
     @abstractmethod
     def draw_seconds_per_step(self, clients: int, draw: Draw) -> NDArray[np.float64]:

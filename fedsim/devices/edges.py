@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -73,8 +72,6 @@ class EdgeFile(Topology):
     _loaded_graph: Graph | None = None
     """The content of a file that is no list of edges."""
     _has_directed_edges = False
-    _percent_lines = 0
-    """The number of lines that begin with ``%``, which releases before 0.9.0 took for a header or for edges."""
 
     def __init__(self, path: str | None = None, rows: str | None = None, directed: bool = False) -> None:
         if path is None:
@@ -91,9 +88,6 @@ class EdgeFile(Topology):
         else:
             self._loaded_graph = Graph(graph, f"topology.path={self.path}", directed)
             self.sha256 = self._loaded_graph.sha256
-        self._percent_lines = len(PERCENT_LINE.findall(text or ""))
-        if text and self._percent_lines == 1:
-            self.sha256 = _hash_with_header(self, where, text) or self.sha256
         self._edges: dict[int, NDArray[np.int64]] = {}
         """Results of :meth:`_edges_of`, which each gossip step needs."""
 
@@ -177,25 +171,6 @@ class EdgeFile(Topology):
         warn_of_parts(where, peers, edges, self._has_directed_edges)
         self._edges[peers] = edges
         return edges
-
-
-def _hash_with_header(file: EdgeFile, where: str, text: str) -> str | None:
-    """Return the hash of releases that took a first line with ``%`` for a header, if they got the same edges.
-
-    Their runs then stay in their sweeps and groups.
-    """
-    lines = [cells for _, cells in _cells_of(where, text.splitlines())]
-    if not lines or not lines[0][0].startswith("%") or min(map(len, lines)) < 2 or _find_columns(lines) != (0, (0, 1)):
-        return None
-    earlier = [(_whole(one), _whole(other)) for one, other, *_ in lines]
-    present: Iterable[Sequence[str]] = [row[1:] for row in file._rows]
-    if graph := file._loaded_graph:
-        if graph._weights is not None or set(graph._nodes) != set().union(*earlier[1:]):
-            return None
-        present = np.array(graph._nodes)[graph._pairs].tolist()
-    edge = tuple if file._has_directed_edges else frozenset
-    before, now = ({edge(pair) for pair in each if pair[0] != pair[1]} for each in (earlier[1:], present))
-    return hashlib.sha256(repr(earlier).encode()).hexdigest() if before == now else None
 
 
 def _read(

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.arguments import stored_setting
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Ids, Randomness
 from fedsim.devices.availability.base import Availability, ClassCounts
@@ -29,7 +28,7 @@ def move_devices(
     Raises:
         ConfigError: if tables assign the devices, all devices are equally fast, or the data lack the classes.
     """
-    classes = stored_setting(compute, "slow_classes")
+    classes = compute.slow_classes
     where = f"compute.slow_classes={classes}"
     models: dict[str, Any] = {"compute": compute, "network": network, "availability": availability}
     # Only compute models and those that read tables can take the draw of another client.

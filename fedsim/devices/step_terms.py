@@ -11,7 +11,7 @@ TERMS = {name: f"{name}_seconds" for name in ("prox", "momentum", "correction", 
 """The column with the further seconds of a step for each term that nodes time."""
 
 STEP_TIMES = "step_times"
-"""The name of these times in a node's description, which other releases ignore, and under ``pool`` in a manifest."""
+"""The name of these times in a node's description, and under ``pool`` in a manifest."""
 
 MEASURED_RULE, PLAIN = "measured_rule", "sgd"
 """The column that names the terms whose time is part of ``seconds_per_step``, and its text if there are none."""

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 
 import fedsim.devices.availability as models
-from fedsim.core.arguments import stored_setting
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.devices.availability import Always, Availability
@@ -106,7 +105,7 @@ class System:
         for model in (self.compute, self.network, self.availability, self.faults):
             getattr(model, "__dict__", {}).pop("_speeds_drawn_by", None)  # of an earlier run
             model.prepare(clients, randomness)
-        if stored_setting(self.compute, "slow_classes"):
+        if self.compute.slow_classes:
             from fedsim.devices.slow_classes import move_devices
 
             move_devices(self.compute, self.network, self.availability, class_counts, randomness)

@@ -24,7 +24,6 @@ the trace may be the file itself.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -42,7 +41,7 @@ from fedsim.core.files import open_plain
 from fedsim.core.randomness import Randomness
 from fedsim.core.repeats import run_warnings
 from fedsim.data.limits import COPIES_OF_TEXT, check_fits
-from fedsim.devices.step_terms import MEASURED_RULE, PLAIN, TERMS
+from fedsim.devices.step_terms import MEASURED_RULE, TERMS
 from fedsim.devices.written_traces import WATTS, Place, read_written_tables, used_columns
 
 if TYPE_CHECKING:
@@ -136,9 +135,6 @@ def _cached_version(path: str, sha256: str) -> tuple[Trace, Iterable[str]]:
         return _read_version(path, sha256), warned
 
 
-vars(load_version)["cache_clear"] = _cached_version.cache_clear  # released
-
-
 def _read_version(path: str, sha256: str) -> Trace:
     files = _read_files(path)
     if _sha256(files) != sha256:  # a resumed run needs the trace that it started with
@@ -186,9 +182,6 @@ def read_measured_rule(path: str) -> str | None:
     table = read_file(file, verbatim=["device", MEASURED_RULE], where=f"path={path}", expected=MINIMUM)
     if table.find(MEASURED_RULE) is not None:
         return str(table.column(MEASURED_RULE).iloc[0])
-    # Release 0.3 has not written the column, but its experiment file says where it comes from.
-    with contextlib.suppress(OSError), open_plain(file.with_name("experiment.yaml")) as experiment:
-        return PLAIN if file.name == "devices.csv" and b"`fedsim calibrate`" in experiment.readline(200) else None
     return None
 
 

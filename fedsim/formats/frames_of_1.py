@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -18,16 +17,6 @@ from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.settings import ColumnRoles, as_list
 from fedsim.data.tables.table import Table
 from fedsim.data.tables.targets import label_columns
-
-
-def from_frames(kind: Any, frames: Sequence[pd.DataFrame], roles: ColumnRoles, options: dict[str, Any]) -> Any:
-    """Make a ``Dataset`` of this ``kind`` from the rows for training and testing, with ``options`` of its arrays."""
-    arrays, clients, inputs = earlier_arguments(options.get("name", "data"), frames, roles)
-    if len(inputs["label"]) > 1:
-        options = {"label_names": roles.label, **options}
-    data = kind.from_arrays(*arrays, clients=clients, **options).described(**inputs)
-    pooled = ("categories",) if any(each["kind"] == "category" for each in inputs["columns"]) else ()
-    return replace(data, pooled_statistics=(*data.pooled_statistics, *pooled))
 
 
 def earlier_arguments(

@@ -1,12 +1,10 @@
-"""Reads tables as fedsim 0.1.0 did, with its mistakes, so that the runs that it began get the same data."""
+"""Reads tables as fedsim 0.1.0 did, with its mistakes, to find the encodings of its runs."""
 
 from __future__ import annotations
 
 import gzip
 import io
 import re
-from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,40 +12,8 @@ import numpy as np
 import pandas as pd
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import EARLIER
-from fedsim.data.labels import number_clients
 from fedsim.data.tables.folders import PREFERRED
-from fedsim.data.tables.settings import MISSING, ColumnRoles, as_list
-from fedsim.data.tables.table import Table
-from fedsim.data.texts import _dataset, _label_columns
-
-
-def from_file(file: Any, roles: ColumnRoles, options: dict[str, Any]) -> Dataset:
-    """Load a ``TableFile``; ``options`` are arguments of ``Dataset.from_arrays``."""
-    train, *test = earlier_frames(Path(file.path))
-    if file.text is not None:
-        return earlier_text_dataset([train, *test], file.text, roles, options["targets"], options["name"])
-    options |= {"client": file.client, "features": file.features, "encoding": EARLIER}
-    return Dataset.from_frame(train, file.label, *test, **options).described("read as fedsim 0.1.0 read it")
-
-
-def earlier_text_dataset(
-    frames: Sequence[pd.DataFrame], text: Any, roles: ColumnRoles, targets: str, name: str
-) -> Dataset:
-    """As :func:`~fedsim.data.texts.text_dataset`, with the rows, labels and clients of this reading."""
-    tables = [Table(name, each) for each in frames]
-    labels, parts = _label_columns(tables[0], roles.label, targets), []
-    for table in tables:
-        values = [table.column(each).astype(str).tolist() for each in as_list(text)]
-        columns = dict(zip(("text", "text_pair"), values, strict=False))
-        if y := [table.column(each) for each in labels]:
-            columns["label"] = (y[0] if len(y) == 1 else np.column_stack(y)).tolist()
-        parts.append([dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)])
-    if roles.client is None:
-        return _dataset(parts, text, labels, None, targets, name)
-    ids, names = number_clients(f"{name}: clients", tables[0].column(roles.client), merge=True)
-    return replace(_dataset(parts, text, labels, ids, targets, name), client_names=names)
+from fedsim.data.tables.settings import MISSING
 
 
 def earlier_frames(path: Path) -> list[pd.DataFrame]:
@@ -65,7 +31,7 @@ def earlier_frames(path: Path) -> list[pd.DataFrame]:
             if files or files is parts[0]
         ]
     except Exception as error:  # pandas raises many types of errors
-        raise ConfigError(f"data.path={path}: cannot be read as when the run began ({error_text(error)})") from None
+        raise ConfigError(f"data.path={path}: cannot be read as in its run ({error_text(error)})") from None
 
 
 def _read(path: Path) -> pd.DataFrame:

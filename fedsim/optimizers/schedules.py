@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, SupportsIndex, cast
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.arguments import Calls, Recorded, stored_setting
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import row_norms
-from fedsim.optimizers.warmup import accept_warmup, create_with_warmup, enable_warmup, warming_up, with_warmup
+from fedsim.optimizers.warmup import accept_warmup, create_with_warmup, warming_up, warmup_of, with_warmup
 
 
 @with_warmup
@@ -48,18 +48,6 @@ class Schedule(Recorded):
             return reduced
         return create_with_warmup, (*reduced[:2], self._warmup_rounds), *reduced[2:]
 
-    def __setstate__(self, state: Any) -> None:
-        """Also enable it for pickles of 0.9.0. This alone would miss a class with its own ``__setstate__``."""
-        if inherited := getattr(super(), "__setstate__", None):
-            inherited(state)
-        elif isinstance(state, tuple):  # of a class with slots
-            vars(self).update(state[0] or {})
-            for name, value in state[1].items():
-                setattr(self, name, value)
-        else:
-            vars(self).update(state)
-        enable_warmup(self)
-
     @warming_up
     def __call__(self, round: int) -> float:
         """Return the factor of the learning rate for tasks that start after ``round`` completed rounds."""
@@ -68,7 +56,7 @@ class Schedule(Recorded):
 
 def is_constant(schedule: Schedule) -> bool:
     """Return whether a schedule leaves the learning rate as it is."""
-    return type(schedule) is Schedule and not stored_setting(schedule, "warmup")
+    return type(schedule) is Schedule and not warmup_of(schedule)
 
 
 @with_warmup
@@ -105,39 +93,22 @@ class StepDecay(Schedule):
     every: int = 30
     factor: float = 0.1
     milestones: list[int] | None = field(default=None, kw_only=True)  # the fields of subclasses keep their positions
-    __given = cast("list[int] | None", None)  # without a type, which would make it a field
 
     def __init__(self, every: int = every, factor: float = factor, milestones: list[int] | None = None) -> None:
-        self.every, self.factor, self.__given = every, factor, _checked_milestones(milestones, every)
-        if milestones is not None and self.milestones is None:
-            self.milestones = self.__given
+        self.every, self.factor, self.milestones = every, factor, milestones
         self.__post_init__()
 
     def __post_init__(self) -> None:
         self.every = check_int("every", self.every, minimum=1)
         self.factor = check_number("factor", self.factor, above=0, maximum=1)
-        if vars(self).get("milestones", ...) is None and self.__has_our_field():
-            del self.milestones  # it would hide a constant of the subclass
-        _checked_milestones(self.__milestones(), self.every)
+        self.milestones = _checked_milestones(self.milestones, self.every)
 
     @override
     @warming_up
     def __call__(self, round: int) -> float:
-        if (milestones := self.__milestones()) is not None:
-            return self.factor ** sum(round >= each for each in milestones)
+        if self.milestones is not None:
+            return self.factor ** sum(round >= each for each in self.milestones)
         return self.factor ** (round // self.every)
-
-    def __milestones(self) -> list[int] | None:
-        """Return the setting. A subclass may have an attribute ``milestones`` of its own, which has no effect here."""
-        if type(self) is StepDecay or (self.__has_our_field() and "milestones" in Calls.of(self).own):
-            return self.milestones
-        return self.__given
-
-    def __has_our_field(self) -> bool:
-        """Return whether the constructor is that of a dataclass which does not declare ``milestones`` again."""
-        owner = next(each for each in type(self).__mro__ if "__init__" in vars(each))
-        found = vars(owner).get("__dataclass_fields__", {}).get("milestones")
-        return found is StepDecay.__dataclass_fields__["milestones"]
 
 
 def _checked_milestones(milestones: Any, every: int) -> list[int] | None:

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, TypeVar, cast
 
-from fedsim.core.arguments import Recorded, store_setting, stored_setting
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
 from fedsim.core.introspection import is_fedsim
 
@@ -43,6 +43,12 @@ def with_warmup(cls: _Class) -> _Class:
     cls.__init__ = _wrapper(cls.__init__, _construct)
     cls.__init__.__signature__ = signature.replace(parameters=[*signature.parameters.values(), added])
     return cls
+
+
+def warmup_of(schedule: Any) -> int:
+    """Return the rounds of warm-up. In a user's class, ``warmup`` may be an argument with a meaning of its own."""
+    rounds: int = schedule.warmup if is_fedsim(type(schedule).__module__) else schedule._warmup_rounds
+    return rounds
 
 
 def accept_warmup(cls: type[Any]) -> None:
@@ -68,7 +74,7 @@ def create_with_warmup(create: Callable[..., Any], args: tuple[Any, ...], warmup
 
 def _warm_factor(wrapper: Any, schedule: Any, /, *args: Any, **kwargs: Any) -> Any:
     value = wrapper.__wrapped__.__get__(schedule, type(schedule))(*args, **kwargs)
-    warmup = stored_setting(schedule, "warmup")
+    warmup = warmup_of(schedule)
     if not warmup or type(schedule).__call__ is not wrapper:  # a call by `super()` must not apply it again
         return value
     round = (*args, *kwargs.values())[0]
@@ -81,7 +87,9 @@ def _construct(wrapper: Any, schedule: Any, /, *args: Any, warmup: int = 0, **kw
     if is_fedsim(type(schedule).__module__):
         schedule.warmup = warmup  # under no second name, so that `vars` returns arguments of the constructor
     elif warmup:
-        store_setting(schedule, "warmup", warmup)
+        schedule._warmup_rounds = warmup
+        if not hasattr(schedule, "warmup"):
+            schedule.warmup = warmup
         enable_warmup(schedule)
 
 

@@ -2,7 +2,7 @@
 
 A client is tested on a share of its own examples (``client_test``). Without that share, it is tested on the rows of the
 test set that name it, its *given tests*, but only in runs that need them: with personalized models or with
-``client_eval_every``. Other runs have no columns for them, as in earlier releases.
+``client_eval_every``. Other runs have no columns for them.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset, examples_sha256
-from fedsim.data.encoding import EARLIER, IN_ORDER, Encoding
+from fedsim.data.encoding import IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
@@ -23,14 +23,13 @@ from fedsim.data.given import FORMS
 from fedsim.data.hashing import content_sha256
 from fedsim.data.images import Embedded
 from fedsim.data.items import Items
-from fedsim.data.loading import as_source, load_and_hash
+from fedsim.data.loading import LOADER, as_source
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
 from fedsim.data.partitions.file import PartitionFile
-from fedsim.data.reading import Reading
 from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING, counted
-from fedsim.data.tables.settings import RANGES, READING
+from fedsim.data.tables.settings import RANGES
 from fedsim.data.target_kinds import target_kind
 from fedsim.problems.base import Problem
 from fedsim.problems.data_use import DataUse
@@ -63,8 +62,8 @@ class LabelledProblem(Problem):
     _can_augment = _takes_items = False
     data_summary: tuple[str, ...] = ()
     _data_remarks: tuple[str, ...] = ()
-    _new_remarks: tuple[str, ...] = ()
-    """The remarks of kinds that release 0.2.0 did not make."""
+    _unhashed_remarks: tuple[str, ...] = ()
+    """The remarks that the hash of a problem leaves out."""
     _given_encoding: Encoding | None = None
     _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
@@ -73,7 +72,6 @@ class LabelledProblem(Problem):
     _sites: Sites | None = None
     _tested: Tested | None = None
     _has_groups = False
-    _reading = Reading()
     _checks_data: bool | None = None
     _prints_findings = True
     _findings: Findings | None = None
@@ -123,7 +121,7 @@ class LabelledProblem(Problem):
         self.pooled_statistics = data.pooled_statistics
         self._encoding = data.encoding
         self.remarks = tuple(each for each in self.remarks if each not in self._data_remarks)  # of an earlier run
-        self._new_remarks = ()
+        self._unhashed_remarks = ()
         self.prepare_data(data, randomness)
         is_users = isinstance(self.data, USERS_DATA)
         self._data_use, self._data_remarks = self._describe_use(data), ()
@@ -132,26 +130,26 @@ class LabelledProblem(Problem):
             # One text, because the hash of a user's problem includes all attributes but single values.
             self._labels_sha256 = f"{content_sha256(data.train_y)} {content_sha256(data.test_y)}"
             self._data_remarks = (*overview(data), *self._data_use.lines)
-            self._new_remarks += self._data_use.lines if is_users else self._data_remarks
+            self._unhashed_remarks += self._data_use.lines if is_users else self._data_remarks
         self._findings = None
         if self._checks_data or (self._checks_data is None and is_users and data.findings is not None):
             warnings = tuple(f"  {WARNING}{each}" for each in self._check(data, is_users))
             self._data_remarks += warnings
-            self._new_remarks += warnings
+            self._unhashed_remarks += warnings
         self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
         if not self.data_summary:
             self._data_remarks += self._data_use.held_out
-            self._new_remarks += self._data_use.held_out
+            self._unhashed_remarks += self._data_use.held_out
         self.remarks = (*self._data_remarks, *self.remarks)
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        added = "_sites", "_tested", "_findings", "_absent_clients", "_new_remarks", "_reading", "_data_use"
+        added = "_sites", "_tested", "_findings", "_absent_clients", "_unhashed_remarks", "_data_use"
         changed: dict[str, Any] = dict.fromkeys(added)
-        if self._new_remarks:
+        if self._unhashed_remarks:
             for name in ("remarks", "_data_remarks", "data_summary"):
-                changed[name] = tuple(each for each in getattr(self, name) if each not in self._new_remarks)
-        if self._encoding is not None and (later := self._encoding.inputs.keys() & {RANGES, READING, IN_ORDER, FORMS}):
+                changed[name] = tuple(each for each in getattr(self, name) if each not in self._unhashed_remarks)
+        if self._encoding is not None and (later := self._encoding.inputs.keys() & {RANGES, IN_ORDER, FORMS}):
             inputs = {key: each for key, each in self._encoding.inputs.items() if key not in later}
             changed["_encoding"] = replace(self._encoding, inputs=inputs)
         return changed
@@ -161,8 +159,7 @@ class LabelledProblem(Problem):
         return DataUse()
 
     def _load_data(self) -> tuple[Dataset, str]:
-        with self._reading.applied():
-            return load_and_hash(self._reading.source(self.data), self._targets, self._given_encoding)
+        return LOADER.get()(self.data, self._targets, self._given_encoding)
 
     def _check(self, data: Dataset, is_users: bool) -> list[str]:
         """Check the data, and log and return the warnings. fedsim's own data sets are known to be sound."""
@@ -271,14 +268,14 @@ class LabelledProblem(Problem):
             )
         if natural_ids is not None and isinstance(self.partition, Natural):
             _note_natural_clients(self, data, rows, spread)
-            if table.numbers is not None and self._encoding is not None:  # so resumes and nodes get the same order
+            if table.numbers is not None and self._encoding is not None:
                 self._encoding = replace(self._encoding, inputs={**self._encoding.inputs, IN_ORDER: True})
         return spread
 
     def _client_numbers(self, data: Dataset) -> dict[int, int] | None:
         """Return :attr:`LabelTable.numbers`. Those of fedsim's own data sets mean nothing to the user."""
         is_users = isinstance(self.data, USERS_DATA) or not is_fedsim(type(self.data).__module__)
-        if data.train_ids is None or not is_users or not self._reading.orders_clients or self.given_encoding is EARLIER:
+        if data.train_ids is None or not is_users:
             return None
         names, ids = data.client_names, np.unique(data.train_ids.numpy()).tolist()
         numbers = [client_number(each if names is None else names[each]) for each in ids]

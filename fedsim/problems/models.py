@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import gelu, relu
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded, store_setting, stored_setting
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
@@ -246,10 +246,8 @@ class ResNet18Gn(Recorded, Model):
             pooling, each of stride 2. Both start with PyTorch's default weights, not with torchvision's.
     """
 
-    _stem_kind = "cifar"
-
     def __init__(self, groups: int = 2, stem: str = "cifar") -> None:
-        store_setting(self, "stem", check_choice("stem", stem, ("cifar", "torchvision")))
+        self.stem = check_choice("stem", stem, ("cifar", "torchvision"))
         self.groups = check_int("groups", groups, minimum=1, maximum=64)
         if 64 % self.groups:
             raise ConfigError(
@@ -259,7 +257,7 @@ class ResNet18Gn(Recorded, Model):
     @override
     def build(self, shape: tuple[int, ...], outputs: int) -> nn.Module:
         channels, _, _ = _check_image("resnet18_gn", shape, minimum=8)
-        if stored_setting(self, "stem") == "torchvision":
+        if self.stem == "torchvision":
             layers = [*_convolution(channels, 64, 7, 2, self.groups), nn.ReLU(), nn.MaxPool2d(3, 2, padding=1)]
         else:
             layers = [*_convolution(channels, 64, 3, 1, self.groups), nn.ReLU()]

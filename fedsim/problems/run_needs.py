@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from fedsim.data.encoding import Encoding
 from fedsim.problems import held_out
-from fedsim.problems.gradients.graphs import Flushing
 from fedsim.problems.supervised import Supervised
 
 __all__: list[str] = []
@@ -24,17 +23,15 @@ class RunNeeds(NamedTuple):
 
 
 class Arithmetic(NamedTuple):
-    """The choices of code that change a run's rounding. Its resumes and its nodes must repeat them."""
+    """The choices of code that change a run's rounding. They depend on the device and the kernel."""
 
-    norms_by_autograd: bool = False
-    """Whether the run began without manual layers for BatchNorm and GroupNorm."""
     winograd: bool = False
     """Whether the run offers its 3x3 convolutions to the kernel."""
-    flushes_subnormals: Flushing = False
-    """Where the gradients of recurrent modules treat subnormal numbers as zero."""
+    flushes_subnormals: bool = False
+    """Whether the backward pass of LSTM layers treats subnormal numbers as zero."""
 
 
-def take_needs(problem: Supervised, needs: RunNeeds, arithmetic: Arithmetic) -> None:
+def take_needs(problem: Supervised, needs: RunNeeds) -> None:
     """Set up a problem for its next preparation. This never changes the examples of clients.
 
     Raises:
@@ -46,8 +43,6 @@ def take_needs(problem: Supervised, needs: RunNeeds, arithmetic: Arithmetic) -> 
     problem._keeps_all_layers = keeps_all
     held_out.choose_client_tests(problem)
     problem._trains_singly = needs.trains_singly
-    if arithmetic.norms_by_autograd != problem._norms_by_autograd:  # otherwise pickles gain an attribute
-        problem._norms_by_autograd = arithmetic.norms_by_autograd
 
 
 def evaluate_at_clients(problem: object, wanted: bool) -> None:

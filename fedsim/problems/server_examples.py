@@ -42,12 +42,10 @@ class ExamplesAtServer(ServerExamples):
         examples: the examples, encoded as those of the problem.
         charge: counts the server's work; None if it takes no time.
         why_unlabelled: why the targets of ``examples`` are not the real ones; empty if they are.
-        on_gpu: is called for each pass on a GPU.
     """
 
     def __init__(
         self, problem: Supervised, examples: ExampleSet, charge: Charge | None = None, why_unlabelled: str = "",
-        on_gpu: Callable[[], None] = lambda: None,
     ) -> None:  # fmt: skip
         self._problems = [own for own, _ in each_model(problem)]
         self._examples, self._charge, self._why_unlabelled = examples, charge, why_unlabelled
@@ -56,7 +54,7 @@ class ExamplesAtServer(ServerExamples):
         """Return the module in evaluation mode with other tensors; from their first use."""
         self._on_device: dict[int, FlatModule] = {}
         assistance = evaluator_of(self._problems[0]).assistance
-        self.device, self._flags, self._on_gpu = assistance.device or self.device, assistance.flags, on_gpu
+        self.device, self._flags = assistance.device or self.device, assistance.flags
         layers = (layer for each in self._problems for layer in gradients_of(each).flat.module.modules())
         self._is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in layers)
         self.backward_flags = ExitStack()
@@ -149,7 +147,6 @@ class ExamplesAtServer(ServerExamples):
             self._models[architecture] = partial(_swapping if is_plain else _holding, module)
         if self.device.type != "cpu":
             flat = self._on_device[architecture]
-            self._on_gpu()
         batching = evaluator_of(problem).batching
         if largest_batch is not None:
             batching = batching.at_most(largest_batch)

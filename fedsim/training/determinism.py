@@ -19,7 +19,7 @@ import torch
 
 from fedsim.core.gpu import GpuFlags
 from fedsim.core.gpu_errors import forget_shown_warnings, is_rejection, on_alert, strict_mode
-from fedsim.core.special_cases import GPU_ROUNDING, NOT_DETERMINISTIC, NOT_STRICT
+from fedsim.core.special_cases import NOT_DETERMINISTIC, NOT_STRICT
 from fedsim.training.tasks import TaskInput, TaskResult
 
 __all__: list[str] = []
@@ -77,5 +77,4 @@ class Determinism:
                     raise
                 self.cases |= {NOT_STRICT, NOT_DETERMINISTIC}
                 return None
-        self.cases.add(GPU_ROUNDING)
         return result

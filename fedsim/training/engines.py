@@ -359,8 +359,6 @@ class Vmapped(Engine):
     exact = False
     _builds_graph = False
     """Whether the backward pass builds a graph. Torch then has other formulas for layers such as GroupNorm and SiLU."""
-    has_new_rounding = False
-    """Whether :meth:`can_stack` has found other bits than with that graph, which releases up to 0.7.0 always built."""
 
     def __init__(
         self, problem: StackableModule, device: torch.device | str, examples: DeviceExamples | None = None
@@ -383,15 +381,10 @@ class Vmapped(Engine):
         rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
         scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)
         short = Batch(rows[:, :2], scale[:, :2])
-        with_graph = self._trial_gradient(x, short, self.precision, builds_graph=True)
-        if with_graph is None:
+        if self._trial_gradient(x, short, self.precision, builds_graph=True) is None:
             return False
-        without = self._trial_gradient(x, short, self.precision, builds_graph=False)
-        if without is None:  # vmap cannot run a fused backward pass, such as GroupNorm's with mixed dtypes
-            self._builds_graph = True
-        else:
-            self.has_new_rounding = not without.equal(with_graph)
-        del with_graph, without  # each is as large as the model
+        # vmap cannot run some fused backward passes, such as GroupNorm's with mixed dtypes.
+        self._builds_graph = self._trial_gradient(x, short, self.precision, builds_graph=False) is None
         if self._ignores_padding(x, short, Batch(rows, scale)):
             return True
         if x.is_cpu or torch.are_deterministic_algorithms_enabled():

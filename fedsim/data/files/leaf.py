@@ -19,7 +19,7 @@ from fedsim.core.checks import check_choice, check_optional_int, check_path, wit
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.assignment import assign_test
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
+from fedsim.data.encoding import SCALINGS, Encoding
 from fedsim.data.files.image_folder import check_size, read_images
 from fedsim.data.files.image_paths import IMAGE_SUFFIXES
 from fedsim.data.files.reading import unreadable
@@ -95,7 +95,7 @@ class Leaf(ImageSource):
                 "data.item=4 data.length=140)"
             )
         if self.images is not None:
-            x = read_images([Path(self.images, str(each)) for each in x], self.size, encoding is EARLIER)
+            x = self._read_images([Path(self.images, str(each)) for each in x])
         elif any(isinstance(each, str) for each in x):
             character_labels = [each for each in [*train_y, *test_y] if isinstance(each, str) and len(each) == 1]
             known = None if encoding is None else encoding.inputs.get("characters")
@@ -121,6 +121,9 @@ class Leaf(ImageSource):
             label_names=label_names,
             encoding=encoding,
         ).described(*notes, **inputs)
+
+    def _read_images(self, paths: list[Path]) -> NDArray[Any]:
+        return read_images(paths, self.size)
 
     def _codes(
         self, texts: list[Any], character_labels: list[str], known: Any = None
@@ -346,7 +349,7 @@ class Femnist(ImageSource):
         rows, test_y, test_writers = _leaf_part(self.path, "test", notes, np.float32)
         test = self._pixels(rows)
         del rows
-        # Dataset.from_arrays would round in another order, and results would differ from those of earlier versions.
+        # Dataset.from_arrays would round in another order, which would change the hash of the data.
         mean = float(train.mean(dtype=np.float64))
         std = math.sqrt(_squared_deviations(train.ravel(), mean) / train.size) or 1.0
         if given := given_moments(self.mean, self.std, 1):

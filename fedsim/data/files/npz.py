@@ -17,7 +17,7 @@ from fedsim.core.checks import check_choice, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.assignment import known_test_clients
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import EARLIER, SCALINGS, Encoding
+from fedsim.data.encoding import SCALINGS, Encoding
 from fedsim.data.files.client_folder import ClientFolder
 from fedsim.data.files.pickled_arrays import pickled_arrays
 from fedsim.data.files.reading import unreadable
@@ -82,7 +82,7 @@ class NpzFile(ImageSource):
                 options["label_names"] = folder.classes(arrays)
         else:
             with opened_arrays(Path(self.path)) as archive:
-                names, notes = _chosen(where, archive.files, encoding is EARLIER)
+                names, notes = _chosen(where, archive.files)
                 arrays = read_arrays(archive, {key: names[key] for key in names if key != "client_test"}, where)
                 tested, labels = _test_clients(archive, names, len(arrays.get("y_test", ()))), names["y_train"]
         options["clients"] = arrays.pop("client_train", None)
@@ -107,7 +107,7 @@ def _examples_in(path: Path) -> tuple[NDArray[Any], NDArray[Any]]:
 
 
 def _test_clients(archive: Any, names: Mapping[str, str], count: int) -> Any:
-    """Return the array ``client_test``; None without one. Files with an unusable one have always been accepted."""
+    """Return the array ``client_test``; None without one. An unusable one is left out with a warning."""
     if "client_test" not in names:
         return None
     with suppress(ConfigError):
@@ -123,7 +123,7 @@ def has_test_arrays(path: Path) -> bool:
     if path.is_dir():
         return "test" in ClientFolder(path).files
     with opened_arrays(path) as archive:
-        return "x_test" in _chosen(f"data.path={path}", archive.files, as_earlier=False)[0]
+        return "x_test" in _chosen(f"data.path={path}", archive.files)[0]
 
 
 def _has_several_labels(y: NDArray[Any]) -> bool:
@@ -143,10 +143,10 @@ def _words(name: str) -> list[str]:
     return re.split(r"[_\- ]", re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=^[XYxy])(?=[TVtv])", "_", name).lower())
 
 
-def _chosen(where: str, names: list[str], as_earlier: bool) -> tuple[dict[str, str], list[str]]:
+def _chosen(where: str, names: list[str]) -> tuple[dict[str, str], list[str]]:
     """Return the names of the arrays that are used, in the order of ``ARRAYS``, and notes about the others."""
-    found = _by_standard_name(where, names, as_earlier)
-    if not as_earlier and not {"x_test", "y_test"} & set(found) and {"x_val", "y_val"} <= set(found):
+    found = _by_standard_name(where, names)
+    if not {"x_test", "y_test"} & set(found) and {"x_val", "y_val"} <= set(found):
         found |= {"x_test": found.pop("x_val"), "y_test": found.pop("y_val")}
     is_tested = {"x_test", "y_test"} & set(names) or {"x_test", "y_test"} <= set(found)
     needed = ARRAYS if is_tested else ARRAYS[:2]
@@ -160,11 +160,11 @@ def _chosen(where: str, names: list[str], as_earlier: bool) -> tuple[dict[str, s
     return used, _notes(used, others, validation)
 
 
-def _by_standard_name(where: str, names: list[str], as_earlier: bool) -> dict[str, str]:
+def _by_standard_name(where: str, names: list[str]) -> dict[str, str]:
     """Return the names of the arrays that hold inputs, labels or clients, by their :func:`standard_name`."""
     found: dict[str, str] = {}
     for name in names:
-        standard = name if as_earlier else standard_name(name)
+        standard = standard_name(name)
         # Beside x_train, an array `labels` may hold anything, such as the names of the classes.
         is_extra = "x_train" in names and name != standard and not any(word in SPLITS for word in _words(name))
         if standard is None or is_extra or (name != standard and standard in names):

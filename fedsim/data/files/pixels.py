@@ -72,7 +72,7 @@ def decode(source: Path | Image, size: Sequence[int] | None, as_stored: bool = F
     Args:
         source: a file in any format that Pillow decodes, or an image of Pillow. Of an animation the first frame counts.
         size: height and width to which the image is resized; None keeps its size.
-        as_stored: ignore orientation and transparency, and decode at full size, as earlier releases did.
+        as_stored: ignore orientation and transparency, and decode at full size.
         grey: return one channel for an image in colour, too.
 
     Raises:

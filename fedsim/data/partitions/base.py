@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded, stored_setting
+from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -139,8 +139,8 @@ class Partition(Recorded, ABC):
     :meth:`spread` if clients can share examples.
     """
 
-    _partition_seed: int | None = None
-    """The setting ``seed``. A user's subclass may have an attribute ``seed`` with another meaning."""
+    seed: int | None = None
+    """The seed of the partition and of the held-out examples; None for that of the run."""
 
     def split(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:
         """Distribute the examples over the clients.
@@ -187,7 +187,7 @@ class Partition(Recorded, ABC):
 
 def randomness_of(partition: Partition, of_run: Randomness) -> Randomness:
     """Return the random numbers that decide which examples each client has."""
-    return of_run if (seed := stored_setting(partition, "seed")) is None else Randomness(seed)
+    return of_run if partition.seed is None else Randomness(partition.seed)
 
 
 def check_enough(examples: int, clients: int, minimum: int) -> None:

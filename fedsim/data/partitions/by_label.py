@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_choice, check_int, check_number, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -39,7 +38,7 @@ class Dirichlet(Partition):
     def __init__(self, alpha: float = 0.3, minimum: int = 1, seed: int | None = None) -> None:
         self.alpha = check_number("alpha", alpha, above=0, maximum=1e9)
         self.minimum = check_int("minimum", minimum, minimum=0)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -78,7 +77,7 @@ class Shard(Partition):
 
     def __init__(self, shards_per_client: int = 2, seed: int | None = None) -> None:
         self.shards_per_client = check_int("shards_per_client", shards_per_client, minimum=1)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -136,7 +135,7 @@ class Pathological(Partition):
         self.assignment = check_choice("assignment", assignment, ASSIGNMENTS)
         self.sigma = check_number("sigma", sigma, minimum=0, maximum=10)
         self.minimum = check_int("minimum", minimum, minimum=1)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -196,7 +195,7 @@ class AppflClass(Partition):
     ) -> None:
         self.minimum_classes = check_optional_int("minimum_classes", minimum_classes, minimum=1)
         self.maximum_classes = check_optional_int("maximum_classes", maximum_classes, minimum=1)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -271,7 +270,7 @@ class DualDirichlet(Partition):
         self.alpha1 = check_number("alpha1", alpha1, minimum=1e-9, maximum=1e9)
         self.alpha2 = check_number("alpha2", alpha2, minimum=1e-9, maximum=1e9)
         self.minimum = check_int("minimum", minimum, minimum=0)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_int, check_number, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -26,7 +25,7 @@ class Iid(Partition):
 
     def __init__(self, minimum: int = 0, seed: int | None = None) -> None:
         self.minimum = check_int("minimum", minimum, minimum=0)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:
@@ -57,7 +56,7 @@ class Size(Partition):
         self.fractions = None if fractions is None else _checked_list("fractions", fractions, "numbers", _fraction)
         if self.fractions is not None and not 0 < sum(self.fractions) <= 1 + 1e-9:
             raise ConfigError(f"fractions: must sum to a number > 0 and <= 1, they sum to {sum(self.fractions):g}")
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

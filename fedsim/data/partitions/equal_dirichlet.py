@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_number, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -29,7 +28,7 @@ class EqualDirichlet(Partition):
 
     def __init__(self, alpha: float = 0.3, seed: int | None = None) -> None:
         self.alpha = check_number("alpha", alpha, minimum=1e-9, maximum=1e9)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_optional_int, check_path
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
@@ -39,7 +38,7 @@ class PartitionFile(Partition):
         parts = read_indices(f"path={self.path}", Path(self.path))
         self._parts, self._names_as_json = list(parts.values()), json.dumps(list(parts))
         self.sha256 = content_sha256(self._parts)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     def _client_names_in_file(self) -> tuple[str, ...]:
         return tuple(json.loads(self._names_as_json))

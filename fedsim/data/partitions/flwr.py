@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_optional_int, suggest, without_omegaconf
 from fedsim.core.errors import ConfigError, UnknownKeyError, error_text
 from fedsim.core.randomness import Randomness
@@ -44,7 +43,7 @@ class FlwrDatasets(Partition):
             raise ConfigError(f"settings={settings}: must be names and values, {{alpha: 0.5}}, or null")
         self.partitioner = str(partitioner)
         self.settings = dict(without_omegaconf(settings) or {})
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

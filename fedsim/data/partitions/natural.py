@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_int, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -26,7 +25,7 @@ class Natural(Partition):
 
     def __init__(self, minimum: int = 1, seed: int | None = None) -> None:
         self.minimum = check_int("minimum", minimum, minimum=1)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def holders(self, table: LabelTable, clients: int, randomness: Randomness) -> Indices:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import check_int, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
@@ -33,7 +32,7 @@ class Sampled(Partition):
     def __init__(self, samples: int = 20, alpha: float | None = 0.3, seed: int | None = None) -> None:
         self.samples = check_int("samples", samples, minimum=1, maximum=10**6)
         self.alpha = check_optional_number("alpha", alpha, minimum=1e-9, maximum=1e9)
-        store_setting(self, "seed", check_optional_int("seed", seed))
+        self.seed = check_optional_int("seed", seed)
 
     @override
     def spread(self, table: LabelTable, clients: int, randomness: Randomness) -> SampledSpread:

@@ -8,9 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.data.reading import step
 from fedsim.data.summary import shown
-from fedsim.data.tables.settings import UNIFIED
 from fedsim.data.tables.table import Table
 
 WHOLE = re.compile(r"(-?\d+)([.,]00?)?")
@@ -32,7 +30,6 @@ def _respelled(text: str, ending: str) -> str:
     return found[1] + ending if (found := WHOLE.fullmatch(text)) else text
 
 
-@step
 def unify_codes(tables: Sequence[Table], name: Any) -> bool:
     """Remove the ``.0`` of codes if the files differ in it, and each keeps to one form. Return whether they did."""
     tables = [each for each in tables if each.find(name) is not None]
@@ -42,11 +39,10 @@ def unify_codes(tables: Sequence[Table], name: Any) -> bool:
     for table in tables:
         table.respell(name, [_respelled(each, "") for each in table.texts(name)[0]])
     forms = " and ".join(f"1{each}" for each in sorted(every))
-    tables[0].notes.append(f"{UNIFIED}{forms} in {shown(name)} are one category, as each file keeps to one form")
+    tables[0].notes.append(f"codes such as {forms} in {shown(name)} are one category, as each file keeps to one form")
     return True
 
 
-@step
 def spelled_as(table: Table, name: Any, categories: Sequence[str]) -> list[str]:
     """Return ``table.texts`` with codes in the form of ``categories``, if these and each file keep to one form."""
     texts, wanted = table.texts(name)[0], _endings(categories)

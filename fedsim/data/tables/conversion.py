@@ -30,7 +30,7 @@ from fedsim.data.tables.inputs import TableInputs
 from fedsim.data.tables.lacking import LackingError, admit_lacking_columns, check_recorded
 from fedsim.data.tables.oddities import check_rows, names_rows, warn_of_counter
 from fedsim.data.tables.ranges import far_values, ranges_of
-from fedsim.data.tables.settings import FILLS, RANGES, READING, ColumnRoles, as_list, reading_entry
+from fedsim.data.tables.settings import FILLS, RANGES, ColumnRoles, as_list
 from fedsim.data.tables.splitting import Split, keep_placed_rows, sites_of_test_rows, split_findings, split_tables
 from fedsim.data.tables.survival import read_survival
 from fedsim.data.tables.table import Table
@@ -102,8 +102,8 @@ class Conversion:
             table.keep(slice(0))
         x, fitted = self._scaled(inputs, values)
 
-        entries = {key: value for key, value in fitted.inputs.items() if key != READING} | inputs.to_json() | ranges
-        entries |= {"label": [str(each) for each in labels], **reading_entry(), **coding}
+        entries = fitted.inputs | inputs.to_json() | ranges
+        entries |= {"label": [str(each) for each in labels], **coding}
         return {
             "train_x": x[0], "train_y": y[0], "test_x": x[1], "test_y": y[1], "classes": classes, "name": self.name,
             "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,

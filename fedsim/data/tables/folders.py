@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.reading import step
 from fedsim.data.summary import listed
 
 KINDS = {
@@ -125,7 +124,6 @@ def _describe_left_out(unused: Sequence[Path], parts: Mapping[Path, str], base: 
     return "; ".join(lines)
 
 
-@step
 def tables_among(files: Sequence[Path]) -> list[Path]:
     """Return the tables among the files of a folder. A JSON file beside other tables usually describes them."""
     tables = [each for each in files if table_kind(each) not in ("", "conll")]
@@ -148,7 +146,6 @@ def _without_descriptions(tables: Sequence[Path]) -> list[Path]:
     return [each for each in tables if each in kept]
 
 
-@step
 def _named_test(files: Sequence[Path], base: Path) -> list[Path]:
     return [each for each in files if _part_word(each.relative_to(base)) == "test"]
 

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.data.reading import step
 from fedsim.data.summary import shown
 from fedsim.data.tables.table import Table, as_text
 
@@ -25,7 +24,6 @@ MOST_YEARS = 40
 REWRITE = "write the dates as 2024-12-31"
 
 
-@step
 def in_date_order(table: Table, name: Any, numbers: Numbers, day_first: bool | None) -> Numbers:
     """Return numbers that have the order of the dates; ``numbers`` itself if they are none, or have this order.
 

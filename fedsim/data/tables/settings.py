@@ -8,7 +8,6 @@ from typing import Any
 
 from fedsim.core.checks import check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError
-from fedsim.data.reading import step
 
 MISSING = ["", "#N/A", "#NA", "<NA>", "N/A", "NA", "NULL", "NaN", "n/a", "nan", "null"]
 """Missing values in a CSV file. For pandas, ``None`` is one, too, but it is more often a class or a category."""
@@ -20,14 +19,9 @@ FILLS = ("median", "mean", "zero")
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "bar": "|", "space": " "}
 DECIMALS = {"point": ".", "comma": ","}
 
-UNIFIED = "codes such as "
-"""The beginning of the note that ``1`` and ``1.0`` are one category."""
 
 RANGES = "ranges"
 """The key in ``Encoding.inputs`` of the range of each feature in the training rows."""
-
-READING = "reading"
-"""The key in ``Encoding.inputs`` of tables and texts that names their :class:`~fedsim.data.reading.Reading`."""
 
 
 CONTEXT = ("system", "history", "tools")
@@ -99,12 +93,6 @@ def survival_label(label: Any, duration: Any, event: Any, event_value: Any) -> A
     if label is not None:
         raise ConfigError(f"label={label}: has no effect with data.duration and data.event; leave it out")
     return [*as_list(duration), *as_list(event)]
-
-
-@step
-def reading_entry() -> dict[str, Any]:
-    """Return the entry of ``Encoding.inputs`` that records how tables are read at present."""
-    return {READING: "0.4"}
 
 
 def as_list(names: Any) -> list[Any]:

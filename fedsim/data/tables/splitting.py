@@ -19,7 +19,6 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.findings import MISSING_CODES, Findings, without_advice_for_features
 from fedsim.data.folds import Tested
 from fedsim.data.holding_out import Indices, Mask, Ties, too_large
-from fedsim.data.reading import step
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.date_columns import column_days, holds_dates
 from fedsim.data.tables.folding import check_own_split, describe_tested, fold_rows
@@ -228,7 +227,6 @@ def _plain_id(text: str) -> str:
     return re.sub(r"(?<!\d)0+|(?<![\d\s_-])[\s_-]+", "", text.removeprefix("'"))
 
 
-@step
 def _ties(table: Table, groups: Sequence[Indices] | None, roles: ColumnRoles) -> Ties:
     return Ties(groups[0] if groups else None, None if roles.time is None else _times([table], roles))
 

@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import store_setting
 from fedsim.core.checks import LONGEST_SECONDS, check_int, check_length, check_number, check_per_client
 from fedsim.core.errors import ConfigError, ListForNumberError
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds, to_ns
@@ -129,8 +128,6 @@ class Cyclic(Switching):
         groups: number of groups that take turns, in place of offline_time; None for random phases.
     """
 
-    _slot_unit: str | None = None
-    _turn_groups: int | None = None
     _cycle_of_rounds: _CycleOfRounds | None = None
 
     def __init__(
@@ -149,11 +146,10 @@ class Cyclic(Switching):
             if isinstance(self.online_time, list):
                 raise ListForNumberError(f"online_time={online_time}: with groups, give one number for all turns")
             groups = check_int("groups", groups, minimum=1, maximum=int(LONGEST_SECONDS / self.online_time))
-            store_setting(self, "groups", groups)
             offline = (groups - 1) * self.online_time
+        self.slot, self.groups = slot, groups
         self.long_run_share = _share(self.online_time, offline)
         if slot:
-            store_setting(self, "slot", slot)
             self.slotted = True
         else:
             self._online_ns = _in_ns(self.online_time)
@@ -161,16 +157,16 @@ class Cyclic(Switching):
 
     @override
     def unused_settings(self) -> dict[str, str]:
-        if self._turn_groups:
+        if self.groups:
             return {"availability.offline_time": "with availability.groups, as the other turns set the time offline"}
         return {}
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         _check_lengths(self, clients)
-        if (groups := self._turn_groups) and groups > clients:
+        if (groups := self.groups) and groups > clients:
             raise ConfigError(f"availability.groups={groups}: must be at most clients={clients}")
-        if not self._slot_unit:
+        if not self.slot:
             super().prepare(clients, randomness)
             return
         if (type(self).first_switches, type(self).durations) != (Cyclic.first_switches, Cyclic.durations):
@@ -193,12 +189,12 @@ class Cyclic(Switching):
 
     @override
     def first_switches(self, ids: Ids) -> tuple[States, Nanoseconds]:
-        if self._turn_groups == 1:
+        if self.groups == 1:
             return np.ones(len(ids), dtype=np.bool_), np.full(len(ids), self.NEVER)
         cycle = self._online_ns + self._offline_ns
         if np.ndim(cycle):
             self._online_window = CYCLES_PER_WINDOW * int(np.min(cycle))
-        position = _start_of_cycle(self._randomness, ids, self._online_ns, cycle, self._turn_groups)
+        position = _start_of_cycle(self._randomness, ids, self._online_ns, cycle, self.groups)
         online = position < self._online_ns
         return online, np.where(online, self._online_ns, cycle) - position
 

@@ -129,7 +129,7 @@ class Gradients:
         if callable(self.loss) and not (has_logits and found.makes_cross_entropy(self.loss)):
             return self, "the loss is a function of its own"
         if all(type(part).__module__.startswith("torch.") for part in module.modules()):
-            # Results of such sequences keep the bits of earlier releases.
+            # Manual layers would round otherwise than autograd, and change the results of such sequences.
             needs = "a loss by name, a padding by numbers, Flatten without arguments, and no Dropout2d or LogSoftmax"
             return self, f"a Sequential needs {needs}"
         if self.loss == "cross_entropy" and not has_logits:
@@ -249,7 +249,7 @@ class Gradients:
 
 def input_gradient(flat: FlatModule, inputs: Tensor, targets: Tensor) -> Tensor:
     """Return the gradient ``[n, ...]`` of the loss with respect to the examples, at the values that are bound."""
-    with torch.enable_grad(), flat.rounding():
+    with torch.enable_grad():
         inputs = inputs.detach().requires_grad_()
         outputs, targets, loss, _ = flat.call(flat.module, *moved((inputs, targets), flat.values.device))
         total = flat.loss(outputs, targets).sum() if loss is None else loss * len(targets)

@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any
 
 from torch import Tensor
 
 from fedsim.core.process.settings import flushing_denormals
 
 __all__: list[str] = []
-
-IN_LSTM: Final = "lstm"
-
-Flushing: TypeAlias = bool | Literal["lstm"]
-"""Where subnormal numbers count as zero. True is the whole forward and backward pass, as in runs that 0.11.0 began."""
 
 
 def nodes_of(loss: Tensor, kind: str) -> Iterator[Any]:

@@ -17,7 +17,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.labels import IGNORED, is_answer
 from fedsim.data.summary import shown
 from fedsim.problems.pretrained.answers import Answers
-from fedsim.problems.pretrained.chats import Chat, chat_tokens, prompt_tokens, unseen_parts
+from fedsim.problems.pretrained.chats import Chat, prompt_tokens, unseen_parts
 from fedsim.problems.pretrained.huggingface_inputs import Tokenize
 from fedsim.problems.torch_modules.causality import label_offset, tokens_in
 
@@ -102,13 +102,7 @@ class TokenizeTask(Tokenize):
 
 @dataclass(frozen=True)
 class TokenizeAnswers(TokenizeTask):
-    """For a causal model. Without a chat template, the text is the prompt, a line break, and the answer.
-
-    Attributes:
-        matches_prompts: false for the runs of release 0.3.0, which trained on the whole chat with any template.
-    """
-
-    matches_prompts: bool = True
+    """For a causal model. Without a chat template, the text is the prompt, a line break, and the answer."""
 
     loss_of_cut = "the beginning of the prompt, and then the end of the answer"
 
@@ -158,10 +152,7 @@ class TokenizeAnswers(TokenizeTask):
             answer = self.tokenizer(item["answer"], add_special_tokens=False, verbose=False)["input_ids"]
             answer = _ended(self.tokenizer, answer)
             return [(prompt + answer, [IGNORED] * len(prompt) + answer)], True
-        if self.matches_prompts:
-            marked, is_matched = self.answers.sequences(_chat_of(item), item.get("tools"))
-        else:
-            marked, is_matched = [chat_tokens(self.tokenizer, _chat_of(item))], True
+        marked, is_matched = self.answers.sequences(_chat_of(item), item.get("tools"))
         labels = ([token if mark else IGNORED for token, mark in zip(*each, strict=True)] for each in marked)
         return list(zip((tokens for tokens, _ in marked), labels, strict=True)), is_matched
 

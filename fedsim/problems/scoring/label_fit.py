@@ -18,7 +18,6 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples
 from fedsim.data.labels import IGNORED
-from fedsim.data.reading import step
 from fedsim.data.scaling import Moments
 from fedsim.data.summary import listed
 from fedsim.problems.scoring.entities import ENTITY_F1, entity_f1, entity_measure, marks_entities
@@ -190,7 +189,6 @@ def _like(losses: Tensor, weights: tuple[float, ...]) -> Tensor:
     return moved(torch.tensor(weights, dtype=losses.dtype), losses.device)  # `new_tensor` would wait for a GPU
 
 
-@step
 def _has_tags(data: Dataset) -> bool:
     return data.encoding.inputs.get("task") == "tags"
 

@@ -30,11 +30,10 @@ class ModelInterface:
         hub_name, hub_commit: the model on the hub and its commit; empty for other models.
         absent_clients: with ``partition=natural``, the numbers that are both the id of a client in the run and the name
             of a client in the data who is not in the run. None if they are unknown.
-        image_size: height and width to which a model of ``model=huggingface`` resizes images; empty if it does not, and
-            in runs up to release 0.2.0.
+        image_size: height and width to which a model of ``model=huggingface`` resizes images; empty if it does not,
+            or takes the size of its configuration.
         task: ``answers``, ``chat`` or ``tags`` for a model of ``model=huggingface``; empty for other data.
-        matches_head: whether such a model keeps a trained head by the names of the classes; false up to release 0.3.0.
-        matches_prompts: whether each answer of a chat is trained after its own prompt; false up to release 0.3.0.
+        matches_head: whether such a model keeps a trained head by the names of the classes.
         template_date: the day that its chat template gets for today, such as ``2024-07-26``; empty for other models.
     """
 
@@ -60,7 +59,6 @@ class ModelInterface:
     image_size: tuple[int, ...] = ()
     task: str = ""
     matches_head: bool = False
-    matches_prompts: bool = False
     template_date: str = ""
     output: int | str | None = None
 

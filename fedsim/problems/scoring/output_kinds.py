@@ -284,9 +284,6 @@ OUTPUT_KINDS: dict[str, OutputKind] = {
 DEFAULTS = {name: (next(iter(each.losses)), next(iter(each.metrics))) for name, each in OUTPUT_KINDS.items()}
 """The default loss and metric for each kind of targets."""
 
-PROBLEM_TYPES = {name: each.problem_type for name, each in OUTPUT_KINDS.items() if each.problem_type}
-"""transformers' name of the loss for each kind of targets."""
-
 
 def output_kind(targets: str) -> OutputKind:
     """Return the kind for a value of ``targets``, and reject an unknown one."""

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 
@@ -20,23 +17,6 @@ from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 __all__: list[str] = []
-
-_GOT_LABELS: ContextVar[bool | None] = ContextVar("got_labels", default=None)
-"""The argument of :func:`going_on` within its block, else None."""
-
-
-@contextmanager
-def going_on(got_labels: bool) -> Iterator[None]:
-    """A context for a run that is resumed: it keeps its loss, and mistakes of earlier releases are only warned of.
-
-    Args:
-        got_labels: whether the run has passed the labels to its module.
-    """
-    token = _GOT_LABELS.set(got_labels)
-    try:
-        yield
-    finally:
-        _GOT_LABELS.reset(token)
 
 
 def tokens_in(inputs: Any) -> Tensor | None:
@@ -63,30 +43,21 @@ def label_offset(tokens: Tensor | None, labels: Tensor) -> int | None:
 def without_second_shift(module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor) -> ModuleCall:
     """Return a call without the loss of a language model of Hugging Face, if the labels are shifted already."""
     if call.shift and is_huggingface(module) and label_offset(tokens_in(inputs), labels) == 1:
-        if not _GOT_LABELS.get():
-            return replace(call, labels=None, own_loss=False, shift=False)
-        warn_once("model: the run goes on as it began, and shifts its labels twice; start it again to correct this")
+        return replace(call, labels=None, own_loss=False, shift=False)
     return call
 
 
-def check_targets_unseen(module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, goes_on: bool) -> None:
-    """Reject a language model whose outputs depend on their targets. Warn of other modules, which may be meant so.
-
-    A stopped run of an earlier release ``goes_on`` with the warning.
-    """
+def check_targets_unseen(module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor) -> None:
+    """Reject a language model whose outputs depend on their targets. Warn of other modules, which may be meant so."""
     tokens, name = tokens_in(inputs), type(getattr(module, "get_base_model", lambda: module)()).__name__
     offset, is_pretrained = label_offset(tokens, labels), is_huggingface(module)
-    goes_on = goes_on or _GOT_LABELS.get() is not None
     if tokens is None or getattr(getattr(module, "config", None), "is_encoder_decoder", False):
         return
     if offset is None:
         if call.shift and is_pretrained and (labels != IGNORED).any():
-            remedy = "take AutoModelForTokenClassification"
-            if goes_on:
-                remedy = f"start the run again, and {remedy}"
             warn_once(
                 f"model: {name} compares each output with the label of the next position, but the labels are not the "
-                f"tokens; for tags, {remedy}"
+                "tokens; for tags, take AutoModelForTokenClassification"
             )
         return
     if offset + call.shift == 0:
@@ -102,7 +73,7 @@ def check_targets_unseen(module: nn.Module, call: ModuleCall, inputs: Any, label
         line += "mask the later positions"
     else:
         line += "take a causal language model, such as distilbert/distilgpt2, or for tags of words set data.tags"
-    if (is_pretrained or call.shift) and not goes_on:
+    if is_pretrained or call.shift:
         raise ConfigError(line)
     warn_once(line)
 

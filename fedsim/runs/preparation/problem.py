@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import FedsimError
+from torch import nn
+
 from fedsim.core.randomness import Randomness
 from fedsim.pool import Pool
 from fedsim.problems import Problem
-from fedsim.problems.gradients.graphs import IN_LSTM
+from fedsim.problems.architectures import each_model
 from fedsim.problems.optimized_copies import try_optimizer
 from fedsim.problems.run_needs import Arithmetic, RunNeeds, take_needs
-from fedsim.problems.supervised import Supervised
-from fedsim.runs.loading import load
-from fedsim.runs.preparation.convolutions import WINOGRAD, offer_convolutions
-from fedsim.runs.preparation.norms import MANUAL_NORMS
-from fedsim.runs.preparation.subnormals import FLUSHED_SUBNORMALS, flush_subnormals
+from fedsim.problems.supervised import Supervised, gradients_of
+from fedsim.runs.preparation.convolutions import offer_convolutions
 from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.strategy import Strategy
 from fedsim.training.native import kernel_for
@@ -35,19 +31,10 @@ def needs_of(strategy: Strategy) -> RunNeeds:
     )
 
 
-def arithmetic_of(pool: Pool, resumed: Any) -> Arithmetic:
-    """Return the fastest code of a pool, or that with which the run in the directory ``resumed`` began."""
+def arithmetic_of(pool: Pool) -> Arithmetic:
+    """Return the fastest code of a pool."""
     is_cpu = pool.device == "cpu"
-    has_kernel = is_cpu and kernel_for(pool.kernel) == "native"
-    if isinstance(resumed, Path):
-        with suppress(FedsimError):  # a missing or damaged run is rejected later
-            manifest = load(resumed).manifest
-            return Arithmetic(
-                norms_by_autograd=not manifest.get(MANUAL_NORMS),
-                winograd=has_kernel and bool(manifest.get(WINOGRAD)),
-                flushes_subnormals=is_cpu and manifest.get(FLUSHED_SUBNORMALS, False),
-            )
-    return Arithmetic(winograd=has_kernel, flushes_subnormals=is_cpu and IN_LSTM)
+    return Arithmetic(winograd=is_cpu and kernel_for(pool.kernel) == "native", flushes_subnormals=is_cpu)
 
 
 def prepare_problem(
@@ -56,11 +43,22 @@ def prepare_problem(
 ) -> None:  # fmt: skip
     """Prepare a problem for a strategy; the last four arguments are those of :func:`prepare_encoded`."""
     if isinstance(problem, Supervised):
-        take_needs(problem, needs_of(strategy), arithmetic)
+        take_needs(problem, needs_of(strategy))
     prepare_encoded(problem, clients, randomness, initial, resumed)
     if arithmetic.winograd:
         offer_convolutions(problem, strategy)
     if arithmetic.flushes_subnormals:
-        flush_subnormals(problem, arithmetic.flushes_subnormals)
+        _flush_subnormals(problem)
     for rule in strategy.jobs.values():
         try_optimizer(rule, problem)
+
+
+def _flush_subnormals(problem: Problem) -> None:
+    """Let the backward pass of LSTM layers treat subnormal numbers as zero, until the next preparation.
+
+    Gradients vanish on their way back through time, and Intel's processors are very slow on the smallest floats.
+    """
+    for own, _ in each_model(problem):
+        if isinstance(own, Supervised):
+            flat = gradients_of(own).flat
+            flat.flushes_subnormals = any(isinstance(part, nn.LSTM) for part in flat.module.modules())

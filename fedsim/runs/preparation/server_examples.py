@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.special_cases import GPU_ROUNDING
 from fedsim.data.examples import Examples
 from fedsim.data.files import TableFile
 from fedsim.data.hashing import content_sha256
@@ -52,10 +51,7 @@ def prepare_server_examples(sim: Simulation) -> None:
     else:
         examples, why_unlabelled = server_share(problem), ""
     charge = None if speed is None or sim.clock != "virtual" else _timing(sim, problem, speed)
-    run = weakly(sim)
-    sim.examples_at_server = ExamplesAtServer(
-        problem, examples, charge, why_unlabelled, lambda: run.note_case(GPU_ROUNDING)
-    )
+    sim.examples_at_server = ExamplesAtServer(problem, examples, charge, why_unlabelled)
 
 
 def _read(problem: Supervised, path: str) -> tuple[ExampleSet, str]:

@@ -25,7 +25,6 @@ def renew_files(state: dict[str, Any], sim: Simulation) -> None:
 def _renew_graph(saved: Any, present: Any) -> None:
     if isinstance(saved, EdgeFile) and isinstance(present, EdgeFile) and saved.path == present.path:
         saved._rows, saved._loaded_graph, saved.sha256 = present._rows, present._loaded_graph, present.sha256
-        saved._percent_lines = present._percent_lines
     elif not (isinstance(saved, Graph) and isinstance(present, Graph) and saved.sha256 == present.sha256):
         return
     saved.use_client_names(lambda: present._client_names)

@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,8 @@ from fedsim.core.process import usable_memory
 from fedsim.core.process.settings import process_settings
 from fedsim.core.repeats import run_warnings
 from fedsim.data.dataset import Dataset
-from fedsim.data.reading import Reading, applied_readings
+from fedsim.data.encoding import Encoding
+from fedsim.data.loading import LOADER, load_and_hash
 from fedsim.data.tables.folders import matches
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
@@ -48,30 +49,33 @@ def sharing_data() -> Iterator[None]:
         yield
 
 
-def with_shared_data(assembly: Assembly) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the problem of a run gets the shared data.
+@contextlib.contextmanager
+def with_shared_data(assembly: Assembly) -> Iterator[None]:
+    """Context in which the problem of a run gets the shared data.
 
     A user's source gets none, because it may read any file, or the seed. Nor does a user's problem, whose hash depends
     on which of its attributes are the same object.
     """
     folder = DATA_FOLDER.get()
     if folder is None or not all(is_fedsim(assembly.config[each]["_target_"]) for each in ("problem", "data")):
-        return contextlib.nullcontext()
-    return _SharedReading(folder, getattr(assembly.problem, "data", None), assembly.config["data"]).applied()
+        yield
+        return
+    token = LOADER.set(_SharedLoader(folder, getattr(assembly.problem, "data", None), assembly.config["data"]))
+    try:
+        yield
+    finally:
+        LOADER.reset(token)
 
 
-class _SharedReading(Reading):
+class _SharedLoader:
     """Reads one source, which was built from ``settings``, through a folder."""
 
     def __init__(self, folder: Path, source: Any, settings: Any) -> None:
         self._folder, self._source, self._settings = folder, source, settings
 
-    def load_and_hash(
-        self, load: Callable[..., tuple[Dataset, str]], source: Any, targets: str = "classes", encoding: Any = None
-    ) -> tuple[Dataset, str]:
-        is_todays = all(type(each) in (Reading, _SharedReading) for each in applied_readings())
-        if source is not self._source or encoding is not None or not is_todays or getattr(source, "lazy", False):
-            return load(source, targets, encoding)
+    def __call__(self, source: Any, targets: str, encoding: Encoding | None) -> tuple[Dataset, str]:
+        if source is not self._source or encoding is not None or getattr(source, "lazy", False):
+            return load_and_hash(source, targets, encoding)
         key = repr([self._settings, targets, process_settings()])
         path = self._folder / hashlib.sha256(key.encode()).hexdigest()
         if path.exists():
@@ -80,7 +84,7 @@ class _SharedReading(Reading):
                 warn_once(text)
             return data, sha256
         with run_warnings() as warned:
-            data, sha256 = load(source, targets, encoding)
+            data, sha256 = load_and_hash(source, targets, encoding)
         if data.is_lazy:  # texts, which take about as much as their files
             size = _size_of_files(source)
         else:

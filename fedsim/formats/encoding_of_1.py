@@ -1,4 +1,4 @@
-"""Computes again what releases 0.1 and 0.2 have not saved with a run: its encoding, and the privacy that it spent."""
+"""Fits the encoding of a run of format 0 or 1 again, because these have no ``encoding.json``."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.encoding import EARLIER
-from fedsim.data.loading import as_source
 from fedsim.data.partitions import Iid
+from fedsim.formats.data_of_1 import as_read_by_1
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.recorded_model import at_image_size, at_rules, rules_of
-from fedsim.problems.scoring.model_interface import ModelInterface
+from fedsim.problems.recorded_model import at_image_size
 from fedsim.runs.trained.saved_encoding import Saved, saved_of
 from fedsim.runs.trained.stored_parts import build_part, section_of
 from fedsim.runs.trained.trained_model import _seed, is_parity
@@ -29,7 +27,7 @@ class _OneClient(Iid):
 def saved_from_data(
     config: Mapping[str, Any], manifest: Mapping[str, Any], model: Any, data: Any, trust: bool, where: str
 ) -> Saved:
-    """Find the encoding of a run of an earlier release, by reading its training data as that release did.
+    """Find the encoding of a run, by reading its training data as fedsim 0.1.0 did.
 
     ``data`` are these data, or their path if they have moved; None for those that the configuration names.
 
@@ -38,7 +36,9 @@ def saved_from_data(
     """
     remedy = "pass its training data by --data PATH (in Python: data=)"
     section, settings = dict(section_of(config, "data")), section_of(config, "problem")
-    targets = settings.get("targets") or ("numbers" if "Regression" in str(settings.get("_target_")) else "classes")
+    targets = settings.get("targets") or (
+        "numbers" if str(settings.get("_target_")).endswith(".Regression") else "classes"
+    )
     if data is None or isinstance(data, (str, Path)):
         if str(section.get("_target_")).endswith(".Dataset"):
             raise ConfigError(f"{where}: has saved no encoding; pass its training data: run.predict(inputs, data=DATA)")
@@ -51,15 +51,15 @@ def saved_from_data(
             data = build_part(section if data is None else {**section, "path": str(data)}, "data")
         except ConfigError as error:
             raise ConfigError(f"{where}: has saved no encoding, so {remedy} ({error})") from None
-    source, partition = as_source(data, targets), _OneClient()
+    source, partition = as_read_by_1(data, targets), _OneClient()
     if is_parity(config):
         problem: Classification | Regression | LogisticRegression = LogisticRegression(source, partition)
     else:
         kind = Regression if targets in Regression.allowed_targets else Classification
         loss = "binary" if settings.get("loss") == "binary" else None
         problem = kind(source, model, partition, targets, loss, validation=0)
-    problem.given_encoding = EARLIER
-    with at_image_size(model, ()), at_rules(model, rules_of(ModelInterface())):
+    problem.check_data(False)
+    with at_image_size(model, ()):
         problem.prepare(1, Randomness(_seed(config)))
     if manifest.get("data_sha256") not in (None, problem.data_sha256()):
         raise ConfigError(f"{where}: has saved no encoding, and was trained on other data than these; {remedy}")

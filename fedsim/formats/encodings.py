@@ -1,0 +1,27 @@
+"""Upgrades the content of a run's ``encoding.json``."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.files import open_plain
+
+
+def upgraded_encoding(content: dict[str, Any], directory: Path) -> dict[str, Any]:
+    """Return the content of the file in a run's directory as it is written today.
+
+    Other entries that old files lack have the defaults of ``ModelInterface``. Damage is left for the reader to report.
+    """
+    data, model = content.get("data"), content.get("model")
+    if isinstance(data, dict) and isinstance(inputs := data.get("inputs"), dict):
+        # From 0.3.0 to 0.13.0, `reading` has named the release whose rules for tables a resume followed.
+        content = content | {"data": data | {"inputs": {key: each for key, each in inputs.items() if key != "reading"}}}
+    if isinstance(model, dict) and model.get("pretrained_on") and not model.get("template_date"):
+        # Before 0.4.0, a chat template got the day of the run, with which its log begins.
+        with suppress(OSError, ValueError), open_plain(directory / "run.log") as log:
+            first_day = date.fromisoformat(log.read(10).decode())
+            content = content | {"model": model | {"template_date": str(first_day)}}
+    return content
