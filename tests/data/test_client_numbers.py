@@ -9,9 +9,7 @@ import fedsim
 from fedsim.communication.attacks import SignFlip
 from fedsim.core.errors import warn_once
 from fedsim.data.partitions import Natural
-from fedsim.data.reading import Reading
 from fedsim.problems.models import Logistic
-from fedsim.runs.grouping.corrections import CORRECTIONS
 from fedsim.strategies.fedavg import FedAvg
 
 SIZES = np.arange(12) + 4
@@ -77,16 +75,11 @@ def test_a_table_of_devices_reaches_numbered_clients_by_position(tmp_path):
     assert clients.sort_values("samples")["seconds_per_step"].tolist() == STEPS
 
 
-@pytest.mark.parametrize("was_in_order", [True, False])
-def test_a_stopped_run_keeps_its_order(was_in_order, tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(Reading, "orders_clients", was_in_order)  # False gives the order of releases before 0.5.0
-        whole = simulate(list(range(12)), rounds=3)
-        simulate(list(range(12)), rounds=2, out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(keep_final=True))
+def test_a_stopped_run_keeps_its_order(tmp_path):
+    whole = simulate(list(range(12)), rounds=3)
+    simulate(list(range(12)), rounds=2, out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(keep_final=True))
     resumed = simulate(list(range(12)), rounds=3, out=tmp_path / "run", resume=True)
     assert resumed.manifest["model_sha256"] == whole.manifest["model_sha256"]
-    (correction,) = (each for each in CORRECTIONS if "other numbers" in each.text)
-    assert correction.touches(resumed) != was_in_order
 
 
 @pytest.mark.parametrize(("names", "warns"), [(range(12), False), (range(1, 13), True), ("abcdefghijkl", False)])

@@ -12,7 +12,7 @@ import torch
 import fedsim
 from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset
-from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.encoding import Encoding
 from fedsim.data.partitions import Natural
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
@@ -65,8 +65,3 @@ def test_ids_and_classes_stay_as_written(ids: list[str]) -> None:
     problem = fedsim.Classification(data, Logistic(), Natural())
     run = fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=1), clients=3, cohort=3)
     assert sorted(run.clients["natural_client"]) == sorted(ids)
-
-
-def test_runs_of_the_earlier_release_keep_their_merged_ids() -> None:
-    data = Dataset.from_arrays(ARRAYS["features"][0], Y, clients=np.repeat(["1_11", "11_1", "2"], 10))
-    assert data.with_encoding(EARLIER).train_ids.unique().tolist() == [2, 111]  # type: ignore[union-attr]

@@ -15,7 +15,6 @@ from PIL import Image, ImageOps
 
 from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, ImageFolder, NpzFile
-from fedsim.data.encoding import EARLIER
 from fedsim.data.files import read_images
 from fedsim.data.loading import load_and_hash
 
@@ -145,20 +144,6 @@ def test_other_files_are_named_and_links_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lazy", [False, True])
-def test_earlier_runs_keep_their_reading_and_plain_folders_their_hash(tmp_path: Path, lazy: bool) -> None:
-    source = ImageFolder(save_all(tmp_path, [Image.fromarray(each[:4]) for each in PIXELS]), lazy=lazy)
-    before = load_and_hash(source)[1]
-    assert load_and_hash(source, encoding=EARLIER)[1] == before
-    save(tmp_path, "a/more")
-    assert load_and_hash(source, encoding=EARLIER)[1] == before
-    for each in (tmp_path / "a/more").iterdir():
-        each.unlink()
-    Image.fromarray(PIXELS[1, :4]).save(tmp_path / "a/1.png", exif=tags(3))
-    assert load_and_hash(source)[1] != load_and_hash(source, encoding=EARLIER)[1]
-    assert torch.equal(inputs(source.load(EARLIER))[1], inputs(ImageFolder(str(tmp_path)).load(EARLIER))[1])
-
-
-@pytest.mark.parametrize("lazy", [False, True])
 def test_a_given_encoding_fixes_size_channels_scaling_and_classes(tmp_path: Path, lazy: bool) -> None:
     whole = ImageFolder(str(save(tmp_path / "all", "cat", "dog"))).load()
     (tmp_path / "part/dog").mkdir(parents=True)
@@ -195,7 +180,6 @@ def test_other_arrays_are_named(tmp_path: Path) -> None:
     np.savez(path, x_train=X, y_train=Y, x_val=X[:2], y_val=Y[:2], labels=["no", "yes"])
     data = NpzFile(str(path)).load()
     assert (len(data.test_y), data.notes[-1][:16]) == (2, "left out labels:")
-    assert len(NpzFile(str(path)).load(encoding=EARLIER).test_y) == 4
     np.savez(path, train_images=X, train_labels=np.ones((20, 3)))
     with pytest.raises(ConfigError, match=r"add problem\.targets=multilabel"):
         NpzFile(str(path)).load()

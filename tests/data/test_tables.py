@@ -12,15 +12,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
-import torch
 from support.own_data import leaf
 
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, Leaf, TableFile, limits
-from fedsim.data.encoding import EARLIER, Encoding
+from fedsim.data.encoding import Encoding
 from fedsim.data.files.table import encode_table, read_texts
-from fedsim.data.hashing import content_sha256
 from fedsim.data.tables import charsets
 from fedsim.data.tables.reading import read_file
 
@@ -202,21 +200,6 @@ def test_texts_and_their_labels_stay_as_written() -> None:
     data = TableFile(table("Review,label", lambda at: f"NA,{['007', '7'][at % 2]}"), text="review").load()
     assert data.label_names == ("007", "7")
     assert read_texts(data.encoding, "rows.csv")[0] == {"text": "NA"}
-
-
-def test_the_earlier_reading_keeps_its_mistakes() -> None:
-    row = lambda at: f"{at + 1},2024-03-{10 + at % 3},{['007', '7'][at // 15]},{at % 2}"  # noqa: E731
-    data = TableFile(table(",day,site,label", row), client="site").load(encoding=EARLIER)
-    x = np.array([[at + 1, *np.eye(3, dtype=int)[at % 3]] for at in range(30)])
-    assert content_sha256(data) == content_sha256(Dataset.from_arrays(x, np.arange(30) % 2, clients=[7] * 30))
-    assert encode_table(data.encoding, "rows.csv").equal(torch.from_numpy(x))
-
-
-@pytest.mark.parametrize("scaling", ["images", "features", "all", "none"])
-def test_a_clean_file_has_the_data_of_the_earlier_reading(scaling: str) -> None:
-    row = lambda at: f"{at / 7},{at % 3 == 0},{['NA', '?', 'x'][at % 3]},00{at % 4},{at % 2}.0"  # noqa: E731
-    source = TableFile(table("a,b,c,site,label", row), client="site", scaling=scaling)
-    assert content_sha256(source.load()) == content_sha256(source.load(encoding=EARLIER))
 
 
 def test_a_long_text_costs_no_more_than_its_bytes() -> None:

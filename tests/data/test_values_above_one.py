@@ -64,7 +64,7 @@ def test_refusals_name_the_setting_for_other_data_than_images():
 
 
 def test_one_value_does_not_change_the_other_forecasts_of_a_stored_run():
-    run = fedsim.load(unpacked("0.9.0") / "complete/python_windows")
+    run = fedsim.load(unpacked("0.13.0") / "complete/python_windows")
     before, after = (run.predict(torch.tensor(x)).prediction[1:] for x in (X, with_first(1.02)))
     assert before.nunique() > 1
     assert after.equals(before)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -20,7 +19,6 @@ from fedsim.problems.flops.counter import OutputCounter
 from fedsim.problems.flops.operations import counting
 from fedsim.problems.flops.outputs import counting_outputs
 from fedsim.problems.models import Architectures, Mlp
-from fedsim.runs.grouping.corrections import corrections_since
 from fedsim.simulation.selection import PowerOfChoice
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
@@ -171,13 +169,3 @@ def test_a_resumed_run_keeps_its_outputs(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.runs.preparation.flops.OutputCounter", None)
     assert run(problem_of(mlp), DeviceCompute("pi5"), rounds=2, resume=True, **more).summary["time"] == 2 * first
     assert "compute_caveat" not in json.loads((tmp_path / "run" / "manifest.json").read_text())
-
-
-@pytest.mark.parametrize(
-    ("mix", "flops", "is_corrected"),
-    [("pi4", None, True), ({"pi5": 1, "phones": 9}, None, True), ("pi4", 9, False), ("a100", None, False)],
-)
-def test_only_counted_times_of_pis_are_corrected(mix, flops, is_corrected):
-    done = run(problem_of(Mlp([4])), DeviceCompute(mix, flops=flops))
-    old = replace(done, manifest={**done.manifest, "fedsim": "0.4.0"}, in_memory={})  # a stopped run has no tables
-    assert any("memory traffic" in each.text for each in corrections_since(old)) == is_corrected

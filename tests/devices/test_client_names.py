@@ -14,7 +14,6 @@ from fedsim.data.partitions import Iid, PartitionFile
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork
 from fedsim.problems import models
-from fedsim.runs.grouping.corrections import CORRECTIONS
 from fedsim.strategies.dfedavg import DFedAvg
 
 NAMES = "west", "Site #2", "east"
@@ -71,8 +70,6 @@ def test_the_hub_has_its_own_examples(names, form, caplog):
 def test_clients_get_their_rows(match, rows, more):
     found = run(parts(), compute=TraceCompute(table(["East", "West", "Site #2", *more]), match=match))
     assert found.clients.seconds_per_step.tolist() == rows
-    (correction,) = (each for each in CORRECTIONS if "same names" in each.text)
-    assert correction.touches(found) == (match != "position")
 
 
 def test_random_rows_stay_random():

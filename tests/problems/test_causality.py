@@ -12,7 +12,6 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
-from fedsim.legacy.old_data.readings import TablesOf02
 from fedsim.problems.huggingface import HuggingFace
 from fedsim.strategies.fedavg import FedAvg
 
@@ -50,12 +49,6 @@ def test_a_module_that_reads_ahead_is_found(caplog):
     assert "Recurrent is not causal" in caplog.text
     with pytest.raises(fedsim.ConfigError, match="WithLoss is not causal"):
         run_on(WithLoss(both_ways=True), TOKENS, TOKENS)
-
-
-def test_a_stopped_run_of_an_earlier_release_only_gets_the_warning(caplog, monkeypatch):
-    monkeypatch.setattr(fedsim.Classification, "_reading", TablesOf02())
-    run_on(WithLoss(both_ways=True), TOKENS, TOKENS)
-    assert "WithLoss is not causal" in caplog.text
 
 
 def test_padding_gets_no_tags():

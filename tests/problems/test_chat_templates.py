@@ -214,14 +214,14 @@ def test_the_columns_of_a_chat_reach_training_and_predictions(caplog):
     assert "answers without" in caplog.text
 
 
-def test_a_stopped_run_of_an_earlier_release_keeps_its_tokens_and_its_day(tmp_path):
+def test_a_stopped_run_without_a_recorded_date_takes_the_day_of_its_log(tmp_path):
     save_chat_model("base", TEMPLATES["date"].replace("assistant\n", "assistant\n<think>"))
     write([{"messages": each} for each in CHATS])
 
     def run(out, **more):
         parts = assembly(f"data.messages=messages local.steps=1 rounds=2 out={out}")
         if not (file := Path(out, "encoding.json")).exists():
-            with at_rules(parts.problem.model, Rules(False, False, "2020-02-02")):
+            with at_rules(parts.problem.model, Rules(False, "2020-02-02")):
                 return parts.run(**more)
         saved, log = json.loads(file.read_text()), Path(out, "run.log")
         saved["model"] = {key: each for key, each in saved["model"].items() if key not in Rules._fields}

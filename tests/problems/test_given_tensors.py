@@ -12,14 +12,10 @@ from support.plain_loop import PARTS, TRAIN, assert_same_weights, by_fedsim, by_
 from torch import nn
 from torch.nn import functional
 
-import fedsim
 from fedsim import Classification, ConfigError, Dataset, Regression
 from fedsim.configuration.choices import extra_choices
 from fedsim.data.partitions import Dirichlet, Iid, Natural
-from fedsim.legacy.old_runs.digest import earlier_hashes
 from fedsim.pool.ray import RayPool
-from fedsim.runs.grouping.corrections import correction_warnings
-from fedsim.runs.provenance.code.digest import Digest
 
 X = torch.randn(60, 6, generator=torch.Generator().manual_seed(0))
 YES, CLASSES, NUMBERS = X[:, 0] > 0, X[:, :4].argmax(1), X.sum(1)
@@ -332,31 +328,3 @@ def test_pairs_that_are_meant_stay_if_the_labels_are_a_column(loss, caplog):
     expected = ordered_pairs(model(X[TRAIN:])[:, 0], NUMBERS[TRAIN:]).item()
     assert run.metrics["ordered_pairs"].iloc[-1] == pytest.approx(expected)
     assert "all pairs" not in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("release", "y", "settings", "mark"),
-    [
-        ("0.9.0", NUMBERS, {"loss": broadcast}, "all pairs"),
-        ("0.9.0", NUMBERS, {"metrics": sk.r2_score}, "y_true"),
-        ("0.9.0", NUMBERS, {"metrics": sk.max_error}, None),
-        ("0.9.0", NUMBERS[:, None], {"loss": with_ranking}, None),
-        ("0.10.0", NUMBERS[:, None], {"loss": with_ranking}, "lost its pairs"),
-        ("0.10.0", NUMBERS, {"metrics": Adapter(sk.r2_score)}, "the labels first"),
-        ("0.10.0", NUMBERS, {"metrics": partial(sk.r2_score, force_finite=True)}, None),
-    ],
-)
-def test_an_earlier_run_that_goes_on_corrected_is_marked(release, y, settings, mark, tmp_path):
-    stored = {"out": tmp_path / "run", "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
-    start, manifest = nn.Linear(6, 1), tmp_path / "run/manifest.json"
-    by_fedsim(problem_of(X, y, start, "numbers", **settings), rounds=1, **stored)
-    manifest.write_text(manifest.read_text().replace(f'"fedsim": "{fedsim.__version__}"', f'"fedsim": "{release}"'))
-    run = by_fedsim(problem_of(X, y, start, "numbers", **settings), resume=True, allow_changes=True, **stored)
-    assert [mark in each for each in correction_warnings({"own": [run]})] == [True] * bool(mark)
-
-
-def test_a_study_hashes_its_data_set_as_0_9_did():
-    data = columns()
-    expected = earlier_hashes(data, Digest(data))
-    del vars(data)["as_given"]
-    assert earlier_hashes(data, Digest(data)) == expected

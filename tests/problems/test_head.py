@@ -132,7 +132,6 @@ def test_an_old_checkpoint_resumes_only_with_the_same_head(
             if not more.get("resume"):
                 patch.setattr(head, "_head", lambda module, examples: find(module, None))
                 patch.setattr(Simulation, "snapshot", without_names)
-            patch.setattr("fedsim.runs.old_run.__version__", "99.0.0")  # so that the run is one of an earlier release
             return simulate(order, **more)
 
     if order[-1] == "out":

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
-
 import pytest
 import torch
 from torch import Tensor, nn
@@ -14,11 +12,10 @@ from fedsim.data.hashing import _parts
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.problems.gradients.gradients import Gradients
-from fedsim.problems.supervised import gradients_of
 
 X, Y = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 2
 
-HASHED_IN_0_2 = """
+HASHED = """
 _backend _data_remarks _derived_target _encoding _flat _initial _interface _limit _loss _metrics _model_metrics _split
 client_parts counters data data_summary distributed_rows labels layout model partition pooled_statistics remarks
 run_randomness samples spread target_metric test_x test_y train_x train_y val_rows val_x val_y
@@ -37,7 +34,7 @@ class Net(nn.Module):
 def hashed(model: object, x: Tensor = X) -> str:
     problem = fedsim.Classification((x, Y), model, Iid())
     problem.prepare(2, Randomness(0))
-    assert set(_parts(problem, [])[::2]) <= set(HASHED_IN_0_2.split())  # a new attribute belongs into `_hashed`
+    assert set(_parts(problem, [])[::2]) <= set(HASHED.split())  # a new attribute belongs into `_hashed`
     before = fedsim.content_sha256(problem)
     problem._evaluate_with(InlinePool()._assistance())
     assert fedsim.content_sha256(problem) == before
@@ -53,27 +50,9 @@ def frozen() -> nn.Module:
 def test_the_hash_follows_the_data_and_not_what_serves_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     fast = hashed(Net), hashed(frozen)
     assert hashed(Net, X + X.flip(0)) != fast[0]
-    monkeypatch.setattr(Gradients, "traced", lambda self, *_: (self, ""))  # as in 0.2.0
+    monkeypatch.setattr(Gradients, "traced", lambda self, *_: (self, ""))
     monkeypatch.setattr(fedsim.Classification, "_find_backbone", lambda _: None)
     assert (hashed(Net), hashed(frozen)) == fast
-
-
-def dropping() -> nn.Module:
-    return nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 2))
-
-
-@pytest.mark.parametrize("model", [Net, frozen, dropping])
-def test_a_problem_that_release_0_3_has_pickled_goes_on(model: object) -> None:
-    problem = fedsim.Classification((X, Y), model, Iid())
-    problem.prepare(2, Randomness(0))
-    state, held = problem.__getstate__(), gradients_of(problem)
-    del state["_module_gradients"]
-    state |= {"_flat": held.flat, "_backend": held.manual or held.flat, "_trace": held.trace, "_frozen": held.frozen}
-    old, x = object.__new__(fedsim.Classification), problem.initial()
-    old.__setstate__(pickle.loads(pickle.dumps(state)))
-    assert fedsim.content_sha256(old) == fedsim.content_sha256(pickle.loads(pickle.dumps(problem)))
-    assert torch.equal(old.gradient(x, 1, None, 3), problem.gradient(x, 1, None, 3))
-    assert old.evaluate(x) == problem.evaluate(x)
 
 
 def test_a_subclass_may_replace_the_examples_after_preparation() -> None:

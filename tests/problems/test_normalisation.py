@@ -12,9 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support import hashes
 from support.deployed import difference, simulated
-from support.grids import IMAGES, deployed, grid_of, killed
+from support.grids import IMAGES, deployed, grid_of
 from support.odd_modules import SEED, prepared
-from support.old_nodes import use_releases
 from torch import nn
 from torch.nn import functional
 
@@ -240,7 +239,7 @@ def run(problem, strategy=FedAvg, rule=fedsim.LocalSGD, **more):
 
 
 def by_autograd(monkeypatch):
-    monkeypatch.setattr(supervised, "setting_against_norms", lambda problem: "of a test")
+    monkeypatch.setattr(supervised, "setting_against_layers", lambda problem: "of a test")
 
 
 CASES = {
@@ -261,11 +260,12 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_has_the_model_metrics_and_times_of_autograd(case, dtype, tolerance, monkeypatch):
     of_problem, of_run = CASES[case]
-    ours = run(problem_of(dtype=dtype, **of_problem), **of_run)
+    fast, slow = (problem_of(dtype=dtype, **of_problem) for _ in range(2))
+    ours = run(fast, **of_run)
     by_autograd(monkeypatch)
-    expected = run(problem_of(dtype=dtype, **of_problem), **of_run)
-    assert ours.manifest["manual_norms"]
-    assert "manual_norms" not in expected.manifest
+    expected = run(slow, **of_run)
+    assert gradients_of(fast).normalises
+    assert not gradients_of(slow).normalises
     assert difference(ours.model, expected.model) < tolerance
     assert ours.metrics["time"].tolist() == expected.metrics["time"].tolist()
     for column in ours.metrics.filter(like="loss"):
@@ -285,51 +285,16 @@ def interrupt(rounds, sim):
         raise Interrupted("test", signal.SIGINT)
 
 
-@pytest.mark.parametrize("began_with_autograd", [True, False])
-def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_autograd, tmp_path, monkeypatch):
-    problem, fast = problem_of(), run(problem_of())
-    with monkeypatch.context() as earlier:
-        if began_with_autograd:
-            by_autograd(earlier)
-        expected = run(problem_of())
-        with pytest.raises(Interrupted):
-            run(problem_of(), out=tmp_path, observer=partial(interrupt, 1))
-    with pytest.raises(Interrupted):  # the second resume must know it, too
-        run(problem_of(), out=tmp_path, resume=True, observer=partial(interrupt, 2))
-    resumed = run(problem, out=tmp_path, resume=True)
+def test_a_resumed_run_has_the_same_bits(tmp_path):
+    expected = run(problem_of())
+    with pytest.raises(Interrupted):
+        run(problem_of(), out=tmp_path, observer=partial(interrupt, 1))
+    resumed = run(problem_of(), out=tmp_path, resume=True)
     assert hashes(resumed) == hashes(expected)
     assert resumed.metrics["loss"].tolist() == expected.metrics["loss"].tolist()
-    assert (hashes(resumed) != hashes(fast)) == began_with_autograd
-    assert ("manual_norms" in resumed.manifest) != began_with_autograd
-    assert hashes(run(problem)) == hashes(fast)  # the object keeps nothing of the resume
 
 
 def test_nodes_have_the_bits_of_a_simulation(tmp_path):
     grid = grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "rounds=2")
     found = deployed(grid)
-    assert found.manifest["manual_norms"]
     assert difference(found.model, simulated(grid, (0.0, 0.0, 0.0)).model) == 0
-
-
-def test_nodes_go_on_by_autograd_if_the_deployment_began_with_it(tmp_path, monkeypatch):
-    from fedsim.flower.node.learner import _build_learner
-
-    words = *IMAGES, "model.batch_norm=true", "rounds=3"
-    with monkeypatch.context() as earlier:
-        by_autograd(earlier)
-        _build_learner.cache_clear()
-        expected, grid = deployed(grid_of(tmp_path / "whole", *words)), grid_of(tmp_path, *words)
-        killed(grid, lambda deployment: deployment.round == 1)
-    _build_learner.cache_clear()
-    resumed = deployed(grid)
-    assert "manual_norms" not in resumed.manifest
-    assert difference(resumed.model, expected.model) == 0
-
-
-def test_an_older_node_joins_a_deployment_that_goes_on_by_autograd(tmp_path, monkeypatch):
-    grid = use_releases(grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "rounds=2"), "0.8.0")
-    with monkeypatch.context() as earlier:
-        by_autograd(earlier)
-        killed(grid, lambda deployment: deployment.round == 1)
-    events = deployed(grid).events
-    assert sorted(events.query("version == 1 and outcome == 'applied'")["client"]) == [0, 1, 2]

@@ -1,6 +1,5 @@
 """A step serves segmentation, detection and graphs. Small classes stand in for those of their libraries."""
 
-import json
 from types import SimpleNamespace
 
 import pytest
@@ -174,24 +173,3 @@ def test_trials_leave_no_trace_in_a_module_that_stays_in_training_mode():
 def test_a_step_that_fails_only_in_evaluation_mode_is_told_so():
     with pytest.raises(ConfigError, match=r"only in evaluation mode.*call model\.train\(\)"):
         by_fedsim(problem_of(nn.Linear(3, 1), lambda model, batch: shrink(model, batch) if model.training else []))
-
-
-@pytest.mark.parametrize("fault", ["graphs of all sizes", "slices of a mask", "left its mode", None])
-def test_a_stopped_run_of_0_10_is_marked_only_if_it_was_wrong(fault, tmp_path, caplog):
-    def step(model, batch):
-        logits = model.train(model.training or fault == "left its mode")(batch.x)
-        masks = logits.view(1, 1, -1, 1, 3) if fault == "slices of a mask" else logits
-        return {"loss": logits.square().mean(), "outputs": masks, "targets": masks > 0.1}
-
-    def run(**more):
-        items = [X[:4]] * 9 + [X[: 8 if fault == "graphs of all sizes" else 4]] * 20
-        problem = problem_of(start, step, items, lambda xs: Graph(x=torch.cat(xs)), metrics="dice")
-        by_fedsim(problem, system=phones(), out=tmp_path, checkpoint=fedsim.CheckpointSchedule(keep_final=True), **more)
-
-    start, manifest = nn.Linear(3, 3), tmp_path / "manifest.json"
-    run(rounds=1)
-    manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"fedsim": "0.10.0"}))
-    run(resume=True, allow_changes=True)
-    marks = [each for each in warnings_in(caplog) if "corrected result" in each]
-    assert len(marks) == (fault is not None)
-    assert all(fault in each for each in marks)

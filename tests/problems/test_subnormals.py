@@ -1,16 +1,12 @@
 """Which gradients treat subnormal numbers as zero."""
 
-import shutil
 from functools import partial
 
 import numpy as np
 import pytest
 import torch
-from flwr.app import ConfigRecord
 from support.gpu_runs import DATA, interrupt, rule
-from support.grids import deployed, grid_of, killed
-from support.releases import unpacked
-from support.stored_runs import simulate
+from support.grids import deployed, grid_of
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -18,13 +14,11 @@ import fedsim
 from fedsim.core.errors import Interrupted
 from fedsim.core.process.settings import flushes_denormals
 from fedsim.data.partitions import Iid
-from fedsim.flower.client_app import app
 from fedsim.flower.node import learner
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.models import Mlp
-from fedsim.runs.preparation import problem as preparation
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import threads
 
@@ -43,11 +37,8 @@ class Probed(nn.Module):
         return self.layer(x[None] + own)[0][0] + faint
 
 
-FLUSHED = {False: set(), "lstm": {"in_layer"}, True: {"in_layer", "in_forward", "in_backward"}}
-
-
 def flushed(found):
-    return {name for name in FLUSHED[True] if not found.model[name].any()}
+    return {name for name in ("in_layer", "in_forward", "in_backward") if not found.model[name].any()}
 
 
 def run(layer=nn.LSTM, **more):
@@ -55,11 +46,9 @@ def run(layer=nn.LSTM, **more):
     return fedsim.simulate(FedAvg(rule()), problem, stop=fedsim.Stop(rounds=2), clients=2, cohort=2, **more)
 
 
-@pytest.mark.parametrize(("layer", "where"), [(nn.LSTM, "lstm"), (nn.GRU, False), (nn.RNN, False)])
-def test_only_the_backward_pass_of_an_lstm_flushes(layer, where):
-    found = run(layer)
-    assert flushed(found) == FLUSHED[where]
-    assert found.manifest.get("flushed_subnormals", False) == where
+@pytest.mark.parametrize(("layer", "probes"), [(nn.LSTM, {"in_layer"}), (nn.GRU, set()), (nn.RNN, set())])
+def test_only_the_backward_pass_of_an_lstm_flushes(layer, probes):
+    assert flushed(run(layer)) == probes
     assert not flushes_denormals()
 
 
@@ -84,24 +73,13 @@ def test_threads_and_workers_flush(pool, monkeypatch):
     assert flushed(run(pool=pool())) == {"in_layer"}
 
 
-@pytest.mark.parametrize("where", FLUSHED)
-def test_a_stopped_run_goes_on_as_it_began(where, tmp_path, monkeypatch):
-    with monkeypatch.context() as earlier:
-        earlier.setattr(preparation, "IN_LSTM", where)
-        expected = run()
-        with pytest.raises(Interrupted):
-            run(out=tmp_path, observer=interrupt)
+def test_a_resumed_run_flushes(tmp_path):
+    expected = run()
+    with pytest.raises(Interrupted):
+        run(out=tmp_path, observer=interrupt)
     resumed = run(out=tmp_path, resume=True)
     torch.testing.assert_close(resumed.model, expected.model, rtol=0, atol=0)
-    assert flushed(resumed) == FLUSHED[where]
-    assert resumed.manifest.get("flushed_subnormals", False) == where
-
-
-@pytest.mark.parametrize("name", ["python_lstm", "python_gru"])
-def test_a_stopped_run_of_0_11_still_flushes_its_own_arithmetic(name, tmp_path):
-    out = shutil.copytree(unpacked("0.11.0") / "stopped" / name, tmp_path / name)
-    assert not simulate(name, out=out, resume=True, allow_changes=True).model["probes"].any()
-    assert simulate(name).model["probes"].all()
+    assert flushed(resumed) == {"in_layer"}
 
 
 @pytest.fixture
@@ -119,32 +97,6 @@ def test_nodes_flush_only_on_one_thread(node_threads, grid, monkeypatch):
     assert flushed(deployed(grid)) == ({"in_layer"} if node_threads == 1 else set())
 
 
-@pytest.mark.parametrize("where", ["lstm", True])
-def test_a_deployment_goes_on_as_it_began_without_the_record_of_older_nodes(where, grid, monkeypatch):
-    records = set()
-
-    def node(message, context):
-        records.update(message.content)
-        return app(message, context)
-
-    grid.client_app = node
-    with monkeypatch.context() as earlier:
-        earlier.setattr(preparation, "IN_LSTM", where)
-        killed(grid, lambda run: run.version == 1)
-    assert flushed(deployed(grid)) == FLUSHED[where]
-    assert records & {"flushing", "flushes_subnormals"} == {"flushing"}
-
-
-def test_a_node_keeps_the_arithmetic_of_a_server_of_0_11(grid):
-    def node(message, context):
-        message.content.pop("flushing", None)
-        message.content["flushes_subnormals"] = ConfigRecord()
-        return app(message, context)
-
-    grid.client_app = node
-    assert flushed(deployed(grid)) == FLUSHED[True]
-
-
 class Decoder(nn.Module):
     """Calls ``step(lstm, x)`` three times."""
 
@@ -160,7 +112,7 @@ class Decoder(nn.Module):
 
 
 def gradient_of(step):
-    flat = FlatModule(Decoder(step), flushes_subnormals="lstm")
+    flat = FlatModule(Decoder(step), flushes_subnormals=True)
     return flat.gradient(flat.values, torch.eye(3), torch.arange(3), None)
 
 

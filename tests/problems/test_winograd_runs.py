@@ -81,7 +81,7 @@ def batches(monkeypatch):
     return sizes
 
 
-def as_earlier_releases(monkeypatch):
+def without_winograd(monkeypatch):
     monkeypatch.setattr(convolutions, "use_winograd", lambda problem: None)
 
 
@@ -140,8 +140,6 @@ def test_a_run_has_the_model_metrics_and_times_of_torch(case, batches):
     assert not batches
     ours = run(problem_of(**of_problem), **of_run)
     assert 4 in batches
-    assert ours.manifest["winograd"]
-    assert "winograd" not in expected.manifest
     assert difference(ours.model, expected.model) < 1e-4
     assert ours.metrics["time"].tolist() == expected.metrics["time"].tolist()
     for column in ours.metrics.filter(like="loss"):
@@ -162,8 +160,7 @@ def test_the_named_models_use_it_by_default(model, batches):
     x, y = torch.randn(8, 1, 16, 16, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 2
     data = fedsim.Dataset(x, y, x[:5], y[:5], 2)
     problem = fedsim.Classification(data, model, validation=0)
-    finished = fedsim.simulate(FedAvg(), problem, clients=1, cohort=1, stop=fedsim.Stop(rounds=1))
-    assert finished.manifest["winograd"]
+    fedsim.simulate(FedAvg(), problem, clients=1, cohort=1, stop=fedsim.Stop(rounds=1))
     assert {8, 5} <= set(batches)
 
 
@@ -194,7 +191,7 @@ def test_other_models_keep_their_bits_and_the_log_says_if_the_setting_would_help
     found = run(problem_of(**of_problem), out=tmp_path)
     assert not batches
     assert ("problem.channels_last=true would" in (tmp_path / "run.log").read_text()) == would_help
-    as_earlier_releases(monkeypatch)
+    without_winograd(monkeypatch)
     assert hashes(found) == hashes(run(problem_of(**of_problem)))
 
 
@@ -212,34 +209,22 @@ def interrupt(rounds, sim):
         raise Interrupted("test", signal.SIGINT)
 
 
-@pytest.mark.parametrize("began_with_torch", [True, False])
-def test_a_stopped_run_goes_on_with_the_code_that_began_it(began_with_torch, tmp_path, monkeypatch):
+def test_a_resumed_run_has_the_same_bits(tmp_path):
     whole = partial(run, problem_of(), rounds=3)  # one problem, which must keep nothing from run to run
-    fast = whole()
-    with monkeypatch.context() as earlier:
-        if began_with_torch:
-            as_earlier_releases(earlier)
-        expected = whole()
-        with pytest.raises(Interrupted):
-            whole(out=tmp_path, observer=partial(interrupt, 1))
+    expected = whole()
     with pytest.raises(Interrupted):
-        whole(out=tmp_path, resume=True, observer=partial(interrupt, 2))
+        whole(out=tmp_path, observer=partial(interrupt, 1))
     resumed = whole(out=tmp_path, resume=True)
     assert hashes(resumed) == hashes(expected)
     assert resumed.metrics["loss"].tolist() == expected.metrics["loss"].tolist()
-    assert (hashes(resumed) != hashes(fast)) == began_with_torch
 
 
-@pytest.mark.parametrize("began_with_torch", [False, True])
-def test_a_resumed_deployment_has_the_bits_of_a_simulation(began_with_torch, tmp_path, monkeypatch, batches):
+def test_a_resumed_deployment_has_the_bits_of_a_simulation(tmp_path, monkeypatch, batches):
     monkeypatch.setattr(ResNet18Gn, "build", lambda self, shape, outputs: block())
     np.savez(tmp_path / "data.npz", x=np.random.default_rng(0).random((45, 8, 8)), y=np.arange(45) % 3)
     words = "problem=classification", "partition=iid", "data=npz", f"data.path={tmp_path / 'data.npz'}"
     grid = grid_of(tmp_path, *words, "model=resnet18_gn", "rounds=2")
-    with monkeypatch.context() as earlier:
-        if began_with_torch:
-            as_earlier_releases(earlier)
-        expected = simulated(grid, (0.0, 0.0, 0.0))
-        killed(grid, lambda deployment: deployment.round == 1)
+    expected = simulated(grid, (0.0, 0.0, 0.0))
+    killed(grid, lambda deployment: deployment.round == 1)
     assert difference(deployed(grid).model, expected.model) == 0
-    assert bool(batches) != began_with_torch
+    assert batches

@@ -3,19 +3,15 @@
 import importlib
 import inspect
 import sys
-import tarfile
 from functools import cache
 from itertools import count
 
 import pytest
 import torch
-from support.releases import CODE, RELEASES
 from torch import nn
 
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.local_rules import SAM
-from fedsim.training.native import instruction_sets
 
 METHODS = {
     "fedavg": ("FedAvg", "step = self.server_lr *", "step = 0.5 *"),
@@ -54,17 +50,6 @@ def included(file):
     return importlib.import_module(f"fedsim.strategies.{file}")
 
 
-@cache
-def released_files(release):
-    with tarfile.open(RELEASES / release / CODE) as archive:
-        return {each.name: archive.extractfile(each).read().decode() for each in archive if "/strategies/" in each.name}
-
-
-def released(file, release="0.6.0"):
-    text = released_files(release)[f"fedsim/strategies/{file}.py"]
-    return text.replace("\nfrom .", "\nfrom fedsim.strategies.")
-
-
 def bits(strategy, width=SMALL, **more):
     torch.manual_seed(0)
     data = torch.randn(30, 1000), torch.arange(30) % 2
@@ -94,45 +79,10 @@ def test_a_copy_has_the_same_bits_until_it_is_edited(file, width, copied, caplog
     assert "direction" not in caplog.text
 
 
-@pytest.mark.parametrize("file", METHODS)
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"])
-def test_the_files_of_earlier_releases_work(file, release, copied, caplog):
-    assert bits(method(copied(released(file, release)), file)) == original(file, SMALL)
-    assert "direction" not in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("file", "name"),
-    [
-        ("scaffold_m", "ScaffoldMomentum"),
-        ("scaffold", "Scaffold"),
-        ("scaffold_m", "ScaffoldMomentumVR"),
-        ("fedavg_m", "FedAvgMomentum"),
-    ],
-)
-def test_also_with_weight_decay_around_another_rule(file, name, copied):
-    old, new = (
-        getattr(each, name)(SAM(steps=2, weight_decay=0.1)) for each in (copied(released(file)), included(file))
-    )
-    assert bits(old) == bits(new)
-
-
-@pytest.mark.parametrize("width", [SMALL, LARGE])
-@pytest.mark.parametrize("file", ["scaffold_m", "fedadmm"])
-def test_an_edited_direction_wins_over_the_second_form(file, width, copied, caplog):
-    once = copied(inspect.getsource(included(file)), *METHODS[file][1:])
-    twice = copied(released(file), *METHODS[file][1:])
-    assert bits(method(twice, file), width) == bits(method(once, file), width)
-    assert caplog.text.count("delete as_correction") == bool(instruction_sets())
-
-
-def test_so_it_does_with_private_examples(copied):
-    texts = released("fedadmm"), inspect.getsource(included("fedadmm"))
-    modules = [*(copied(each, *METHODS["fedadmm"][1:]) for each in texts), included("fedadmm")]
-    twice, once, unedited = (
-        bits(method(each, "fedadmm"), privacy=ExampleNoise(noise_multiplier=1)) for each in modules
-    )
-    assert twice == once != unedited
+def test_an_edit_also_applies_with_private_examples(copied):
+    modules = copied(inspect.getsource(included("fedadmm")), *METHODS["fedadmm"][1:]), included("fedadmm")
+    edited, unedited = (bits(method(each, "fedadmm"), privacy=ExampleNoise(noise_multiplier=1)) for each in modules)
+    assert edited != unedited
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,9 @@ from dataclasses import dataclass
 import cloudpickle
 import pytest
 from support import hashes, interrupted
-from support.bypassing import as_of_release
 
 import fedsim
 from fedsim.optimizers import CosineDecay, ExponentialDecay, LinearDecay, RexDecay, Schedule, StepDecay
-from fedsim.report import make_report
 from fedsim.runs.storage.serialization import Packer, Restorer
 from fedsim.strategies.fedavg import FedAvg
 
@@ -135,14 +133,6 @@ def test_pickles_and_checkpoints_bring_the_warmup_to_a_new_class(name, module):
     assert factors(Restorer({}, find_class).restore(packed)) == [0.5, 1, 1]
 
 
-def test_a_pickle_of_0_9_keeps_its_warmup(module):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Schedule, "__reduce_ex__", object.__reduce_ex__)
-        pickled = pickle.dumps(module.Plain(warmup=2))
-    importlib.reload(module)
-    assert factors(pickle.loads(pickled)) == [0.5, 1, 1]
-
-
 def test_a_class_that_is_pickled_by_value_has_one_warmup():
     class Own(ExponentialDecay):
         def __call__(self, round):
@@ -179,18 +169,3 @@ def test_autoreload_applies_an_edit(arguments, share, module, tmp_path, monkeypa
 def test_a_run_with_a_mixin_and_a_warmup_is_resumed(tmp_path):
     run = interrupted(lambda **more: simulate(Passing(0.5, warmup=4), **more), tmp_path, lambda sim: sim.round == 1)
     assert hashes(run) == hashes(simulate(ExponentialDecay(0.5, warmup=4)))
-
-
-@pytest.mark.parametrize(
-    ("kind", "release", "is_marked"),
-    [(Mixed, "0.9.0", True), (Passing, "0.9.0", True), (Replacing, "0.9.0", False), (Swapped, "0.9.0", False),
-     (Mixed, "0.8.0", False)],
-)  # fmt: skip
-def test_a_resume_marks_a_run_whose_schedule_was_hidden(kind, release, is_marked, tmp_path, caplog):
-    more = {"out": tmp_path, "checkpoint": fedsim.CheckpointSchedule(keep_final=True)}
-    as_of_release(simulate(kind(0.5), 2, **more).path, release)
-    for rounds in (3, 4):
-        simulate(kind(0.5), rounds, resume=True, allow_changes=True, **more)
-        assert ("several base classes" in caplog.text) == is_marked
-        assert ("several base classes" in str(make_report(tmp_path).warnings)) == is_marked
-    assert "__call__" not in vars(Listed)

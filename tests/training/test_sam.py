@@ -163,13 +163,6 @@ class Doubled(LocalSGD):
         return 2 * super().direction(ctx, x, batch)
 
 
-def test_a_rule_may_use_a_name_that_sam_had_in_the_first_release() -> None:
-    class Own(LocalSGD):
-        of = 3
-
-    assert isinstance(SAM.wrapping(Own(), rho=0.2), Own)
-
-
 def test_a_rule_of_ones_own_takes_ascent_steps_along_its_own_direction() -> None:
     rule = Doubled(lr=0.3, steps=4, clip=2.0, keep_model=True).replace(uploads="model")
     made = SAM.wrapping(rule, rho=0.2)

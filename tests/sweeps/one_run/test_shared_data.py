@@ -15,7 +15,6 @@ import torch
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.data import TableFile, loading
-from fedsim.data.reading import Reading
 from fedsim.sweeps.one_run import shared_data
 from fedsim.sweeps.one_run.shared_data import DATA_FOLDER, sharing_data, with_shared_data
 
@@ -74,25 +73,21 @@ def test_other_targets_and_settings_get_their_own_data(first: str, second: str, 
     assert hashing.call_count == 4
 
 
-def loads(hashing: Mock, source: Any, within: Any = contextlib.nullcontext, other: Any = None, **options: Any) -> int:
+def loads(hashing: Mock, source: Any, other: Any = None, encoding: Any = None) -> int:
     """Return how often two runs of one command load the data of a source, or those of an ``other`` one."""
     config = {"problem": {"_target_": "fedsim.Classification"}, "data": {"_target_": "fedsim.data.TableFile"}}
     hashing.reset_mock()
     with sharing_data(), with_shared_data(SimpleNamespace(config=config, problem=SimpleNamespace(data=source))):
         for _ in range(2):
-            with within():
-                loading.load_and_hash(other or source, **options)
+            loading.LOADER.get()(other or source, "classes", encoding)
     assert DATA_FOLDER.get() is None
     return hashing.call_count
 
 
-def test_only_the_problems_own_source_is_shared_and_only_as_it_is_read_today(hashing: Mock) -> None:
-    class Earlier(Reading):
-        pass
-
+def test_only_the_problems_own_source_is_shared(hashing: Mock) -> None:
     source = TableFile("rows.csv")
-    assert loads(hashing, source) == loads(hashing, source, Reading().applied) == 1
-    assert loads(hashing, source, Earlier().applied) == loads(hashing, source, other=TableFile("rows.csv")) == 2
+    assert loads(hashing, source) == 1
+    assert loads(hashing, source, other=TableFile("rows.csv")) == 2
     assert loads(hashing, source, encoding=source.load().encoding) == 2
     source.lazy = True
     assert loads(hashing, source) == 2
