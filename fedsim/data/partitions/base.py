@@ -13,6 +13,7 @@ from typing_extensions import override
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import argument_defaults, is_fedsim
 from fedsim.core.randomness import Randomness
 
 Indices = NDArray[np.int64]
@@ -139,9 +140,6 @@ class Partition(Recorded, ABC):
     :meth:`spread` if clients can share examples.
     """
 
-    seed: int | None = None
-    """The seed of the partition and of the held-out examples; None for that of the run."""
-
     def split(self, table: LabelTable, clients: int, randomness: Randomness) -> Spread:
         """Distribute the examples over the clients.
 
@@ -187,7 +185,11 @@ class Partition(Recorded, ABC):
 
 def randomness_of(partition: Partition, of_run: Randomness) -> Randomness:
     """Return the random numbers that decide which examples each client has."""
-    return of_run if partition.seed is None else Randomness(partition.seed)
+    # Only the included partitions have this setting. A user's own may have a `seed` for its own draws.
+    included = [each for each in type(partition).__mro__ if is_fedsim(each.__module__)]
+    is_setting = "seed" in argument_defaults(included[0])
+    seed = getattr(partition, "seed", None)
+    return Randomness(seed) if is_setting and seed is not None else of_run
 
 
 def check_enough(examples: int, clients: int, minimum: int) -> None:
