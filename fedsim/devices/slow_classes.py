@@ -28,7 +28,7 @@ def move_devices(
     Raises:
         ConfigError: if tables assign the devices, all devices are equally fast, or the data lack the classes.
     """
-    classes = compute.slow_classes
+    classes = compute.slow_classes or []
     where = f"compute.slow_classes={classes}"
     models: dict[str, Any] = {"compute": compute, "network": network, "availability": availability}
     # Only compute models and those that read tables can take the draw of another client.

@@ -98,7 +98,7 @@ def test_each_client_gets_the_least_noise_for_its_planned_steps(strategy, stop, 
     strategy, privacy = strategy(), ExampleNoise(epsilon=3, tasks=tasks)
     jobs = private_jobs(strategy, privacy, stop, 2, np.arange(4), np.array([0, 1, 1, 1]), is_secret=True)
     plan = jobs["train"]._private
-    assert (plan.is_secret, plan.is_earlier, strategy.jobs["train"]._private) == (True, False, None)
+    assert (plan.is_secret, strategy.jobs["train"]._private) == (True, None)
     assert [plan.tasks_of(client) for client in range(4)] == expected
     for client, count in enumerate(expected):
         noise = plan.noise_multiplier(client, 10)

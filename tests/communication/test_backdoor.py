@@ -15,8 +15,8 @@ from torch.nn import functional
 import fedsim
 from fedsim import Classification, LocalSGD, Stop
 from fedsim.communication.attacks import Backdoor, LabelFlip
-from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.core.repeats import shown_texts
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid
 from fedsim.problems.convex import Quadratic
@@ -84,7 +84,7 @@ def test_the_column_is_that_of_the_saved_model(case: str, share: float) -> None:
 def test_a_baseline_runs_even_if_no_backdoor_can_be_measured(
     problem: fedsim.Problem, attack: Backdoor, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     run = fedsim.simulate(FedAvg(), problem, stop=Stop(rounds=1), clients=2, cohort=2, attack=attack)
     assert "backdoor" not in run.metrics
     assert "the column backdoor is left out" in caplog.text

@@ -10,13 +10,14 @@ import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import CONFIG_FOLDER
 from fedsim.configuration.command_line import compose_command
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.core.repeats import shown_texts
 
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    warn_once.cache_clear()
+    shown_texts().clear()
 
 
 def composed(words):

@@ -13,10 +13,11 @@ from support.second_device import DEVICE, second_device
 from torch import Tensor, nn
 
 import fedsim
-from fedsim.core.errors import ConfigError, Interrupted, warn_once
+from fedsim.core.errors import ConfigError, Interrupted
 from fedsim.core.gpu import reproducible
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.randomness import Randomness
+from fedsim.core.repeats import shown_texts
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool, ray_worker
 from fedsim.pool.ray import RayPool
@@ -33,7 +34,7 @@ SEEN: set[tuple[bool, ...]] = set()
 @pytest.fixture(autouse=True)
 def restored() -> Iterator[None]:
     before = process_settings()
-    warn_once.cache_clear()
+    shown_texts().clear()
     yield
     adopt_settings(before)
     assert process_settings() == before

@@ -34,14 +34,14 @@ def test_the_warmup_of_a_schedule_is_a_setting_although_it_is_no_field():
     assert "warmup" not in settings_of(own(0.5))
 
 
-def test_the_seed_of_a_partition_is_an_attribute_unless_a_subclass_has_its_own():
+def test_the_seed_of_a_partition_is_an_attribute():
     def sizes(partition):
         return partition.split(LabelTable(np.arange(400) % 4, 4), 3, Randomness(0)).sizes.tolist()
 
     ours, own = Dirichlet(seed=1), type("Own", (Dirichlet,), {})(seed=1)
     assert ours.seed == own.seed == 1
     ours.seed = own.seed = 2
-    assert sizes(ours) == sizes(Dirichlet(seed=2)) != sizes(own) == sizes(Dirichlet(seed=1))
+    assert sizes(ours) == sizes(own) == sizes(Dirichlet(seed=2)) != sizes(Dirichlet(seed=1))
 
 
 def test_the_notes_in_a_part_have_the_same_order_in_every_process():

@@ -7,7 +7,7 @@ import torch
 
 import fedsim
 from fedsim.communication.attacks import SignFlip
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.data.partitions import Natural
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
@@ -30,7 +30,7 @@ def simulate(names, clients=12, rounds=1, **more):
 
 @pytest.fixture(autouse=True)
 def _new_warnings():
-    warn_once.cache_clear()
+    shown_texts().clear()
 
 
 @pytest.mark.parametrize(

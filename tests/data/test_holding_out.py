@@ -38,9 +38,9 @@ def test_two_times_or_groups_can_be_split_and_one_cannot():
     ]  # fmt: skip
 
 
-def test_ties_of_some_rows_keep_their_groups_times_and_rule():
-    some = Ties(np.array([5, 6, 7]), np.array([1, 2, 3]), keeps_large=False).of(np.array([2, 0]))
-    assert (some.groups.tolist(), some.times.tolist(), some.keeps_large, len(some)) == ([7, 5], [3, 1], False, 2)
+def test_ties_of_some_rows_keep_their_groups_and_times():
+    some = Ties(np.array([5, 6, 7]), np.array([1, 2, 3])).of(np.array([2, 0]))
+    assert (some.groups.tolist(), some.times.tolist(), len(some)) == ([7, 5], [3, 1], 2)
 
 
 @pytest.mark.parametrize(("share", "count"), [(0.01, 1), (0.24, 2), (0.25, 3), (0.5, 5), (0.99, 9)])

@@ -59,14 +59,15 @@ def test_a_seed_of_its_own_gives_all_runs_the_examples_of_that_seed(name):
     assert rows(kind(seed=7), seed=1, client_test=0.2) == wanted != rows(kind(), seed=1, client_test=0.2)
 
 
-def test_the_seed_of_a_subclass_stays_its_own():
-    class Mine(partitions.Iid):
+def test_the_seed_of_a_users_partition_stays_its_own():
+    class Mine(partitions.Partition):
         def __init__(self, seed):
             self.seed = seed
-            super().__init__()
 
-    assert Mine(7).seed == 7
-    assert rows(Mine(7), seed=1) == rows(partitions.Iid(), seed=1)
+        def holders(self, table, clients, randomness):
+            return randomness("partition", 0).integers(clients, size=len(table))
+
+    assert rows(Mine(7), seed=1) == rows(Mine(8), seed=1) != rows(Mine(7), seed=2)
 
 
 PARTS = [each.tolist() for each in np.array_split(np.random.default_rng(0).permutation(200), 11)]

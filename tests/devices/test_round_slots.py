@@ -11,7 +11,8 @@ from support import StopAfter, StoppedError, hashes
 from support.every_strategy import run
 
 import fedsim
-from fedsim.core.errors import SimulationError, warn_once
+from fedsim.core.errors import SimulationError
+from fedsim.core.repeats import shown_texts
 from fedsim.devices.availability import Bernoulli, Diurnal
 
 BY_ROUND = ["problem=quadratic", "clients=12", "availability=bernoulli", "availability.slot=round", "rounds=12"]
@@ -60,7 +61,7 @@ def test_a_run_ends_if_no_client_is_ever_online(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize(("slot", "p", "warns"), [(600, 0.5, True), (600, 1, False), (0.5, 0.5, False)])
 def test_few_draws_get_a_warning(slot: float, p: float, warns: bool, tmp_path: Path, caplog) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     run("fedavg", *BERNOULLI, "rounds=12", f"availability.slot={slot}", f"availability.p={p}", out=tmp_path / "run")
     assert ("set availability.slot=round" in caplog.text) == warns
 

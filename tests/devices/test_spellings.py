@@ -12,7 +12,8 @@ import pandas as pd
 import pytest
 
 from fedsim.cli.main import main
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.core.repeats import shown_texts
 from fedsim.data.partitions import PartitionFile
 from fedsim.devices.converters.flash import read_speeds
 from fedsim.devices.edges import EdgeFile
@@ -22,7 +23,7 @@ from fedsim.devices.traces import TraceAvailability, TraceCompute
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    warn_once.cache_clear()
+    shown_texts().clear()
 
 
 def text(form):
@@ -95,7 +96,7 @@ def test_the_warning_comes_before_the_error_about_the_number_of_clients(file, se
 def test_a_table_that_is_read_again_warns_again(caplog):
     devices([*"abcde", *"ABCDE"]).to_csv("devices.csv", index=False)
     for _ in range(2):
-        warn_once.cache_clear()
+        shown_texts().clear()
         TraceCompute("devices.csv")
     assert caplog.text.count("'a' and 'A', 'b' and 'B', 'c' and 'C' and 2 more;") == 2
 

@@ -3,8 +3,8 @@
 import pytest
 
 from fedsim import ConfigError, System
-from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
+from fedsim.core.repeats import shown_texts
 from fedsim.devices.availability import Bernoulli, Cyclic, Diurnal, Markov
 from fedsim.devices.compute import ConstantCompute
 
@@ -21,7 +21,7 @@ def test_a_model_must_be_an_object(name, value):
 )
 def test_availability_that_changes_far_faster_than_clients_train(make, caplog):
     def prepare(seconds, step=0.1):
-        warn_once.cache_clear()
+        shown_texts().clear()
         System(ConstantCompute(step), availability=make(seconds)).prepare(4, Randomness(0))
 
     prepare(1e-3)
@@ -34,7 +34,7 @@ def test_availability_that_changes_far_faster_than_clients_train(make, caplog):
 
 
 def test_a_day_within_one_slot_gets_a_warning(caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     Diurnal(period=240, slot=10)
     assert caplog.messages == []
     Diurnal(period=240)

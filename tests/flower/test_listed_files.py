@@ -15,7 +15,8 @@ import pytest
 from flwr.cli.build import build_fab_from_disk
 
 from fedsim.cli.main import main
-from fedsim.core.errors import SimulationError, warn_once
+from fedsim.core.errors import SimulationError
+from fedsim.core.repeats import shown_texts
 from fedsim.flower.launch.app_files import LISTED, NAMED_CODE
 from fedsim.flower.launch.local import LocalDeployment
 from fedsim.flower.messages import DeploymentConfig
@@ -31,7 +32,7 @@ def sent(tmp_path, monkeypatch, capsys):
     """Return a function that runs a command without any node, and gives the bundled and the printed files."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    warn_once.cache_clear()
+    shown_texts().clear()
     bundles = []
 
     def submit(words):

@@ -23,8 +23,9 @@ from torch.utils.checkpoint import checkpoint
 
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.core.errors import ConfigError, SimulationError, warn_once
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import has_drawn, seeded
+from fedsim.core.repeats import shown_texts
 from fedsim.core.thread_generator import can_have_own_generator, own_generator
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
@@ -257,7 +258,7 @@ class Sampling(nn.Module):
     ],
 )
 def test_draws_that_threads_cannot_repeat_change_no_bit(model: Any, warning: str, caplog: Any) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     with caplog.at_level(logging.WARNING, "fedsim"):
         assert_threads_change_no_bit(model, is_stated=True)
     assert warning in caplog.text

@@ -23,8 +23,6 @@ from torch.utils.checkpoint import checkpoint
 import fedsim
 from fedsim.communication.compression import TopK
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.configuration.compose import compose_run
-from fedsim.core.config_hash import config_sha256
 from fedsim.core.randomness import Randomness
 from fedsim.data import Iid
 from fedsim.devices.device_classes import DeviceCompute
@@ -309,14 +307,6 @@ def test_a_subclass_keeps_its_own_attribute(formats: list[bool]) -> None:
     problem.gradient(problem._initial.clone(), 0, None, 0)
     assert problem.channels_last is True
     assert not any(formats)
-
-
-def test_the_default_changes_no_hash() -> None:
-    assert not [name for name in vars(prepared(Net)) if "channels_last" in name]
-    config = compose_run([], Path())[0]
-    earlier = {name: each for name, each in config["problem"].items() if name != "channels_last"}
-    assert config_sha256(config) == config_sha256(config | {"problem": earlier})
-    assert config_sha256(config) != config_sha256(config | {"problem": earlier | ON})
 
 
 class DirectGroupNorm(nn.GroupNorm):

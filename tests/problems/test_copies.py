@@ -23,7 +23,8 @@ from torch.utils.checkpoint import checkpoint
 
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.core.repeats import shown_texts
 from fedsim.pool import InlinePool
 from fedsim.pool.transport import pack_with_code, unpack_with_code
 from fedsim.problems.gradients.flat_module import FlatModule
@@ -207,7 +208,7 @@ def test_a_module_whose_copy_differs_is_rejected_only_where_a_copy_is_needed(
 ) -> None:
     all_threads_work(monkeypatch)
     expected = short(Net)
-    warn_once.cache_clear()
+    shown_texts().clear()
     with caplog.at_level(logging.WARNING, "fedsim"):
         assert_same_model(short(uncopyable, threads=3), expected)
     assert "one thread all the same, because a copy of Named" in caplog.text
@@ -328,7 +329,7 @@ def test_code_that_restores_the_generator_stays_on_one_thread(
 ) -> None:
     all_threads_work(monkeypatch)
     model = partial(Net, way) if architectures == 1 else [Net, partial(Net, way)]
-    warn_once.cache_clear()
+    shown_texts().clear()
     with caplog.at_level(logging.WARNING, "fedsim"):
         assert_same(*(short(model, FedDF(RULE(), steps=0), threads) for threads in (1, 3)))
     assert "needs the global random generators" in caplog.text

@@ -17,7 +17,8 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
 from fedsim.core.directions import direction
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.core.repeats import shown_texts
 from fedsim.data.partitions import Iid
 from fedsim.problems.models import Logistic
 from fedsim.report.computed.comparison import compare
@@ -74,7 +75,7 @@ def test_target_worst_tenth_and_report_agree(name: str, metric: Any, better: Any
 
 
 def test_a_doubtful_name_runs_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     assert run({"error_detection_f1": right}, target=0.01).summary["stopped"] == "target"
     assert "larger values are assumed to be better" in caplog.text
     assert "'problem.better={error_detection_f1: larger}'" in caplog.text

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 
 import fedsim
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.data import Iid
 from fedsim.problems.gradients import head
 from fedsim.problems.gradients.head import private_parameters
@@ -96,7 +96,7 @@ def test_a_frozen_head_is_not_replaced_by_another_layer() -> None:
 
 
 def test_a_forward_pass_that_cannot_be_followed_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     module = Net(lambda m, x: m.out(m.body(torch.from_numpy(x.numpy()))), body=layer(), out=layer())
     assert private_parameters(module, "head", X) == OUT
     assert "takes the layer that is declared last, 'out'" in caplog.text

@@ -16,8 +16,9 @@ from torch import nn
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
+from fedsim.core.repeats import shown_texts
 from fedsim.flower.node.learner import _build_learner
 from fedsim.problems.pretrained.hub import commit_of, image_settings, load
 
@@ -117,7 +118,7 @@ def test_a_failed_download_is_not_taken_for_a_missing_file(hub):
 
 
 def test_a_file_that_is_unknown_offline_gets_a_warning_and_a_damaged_one_an_error(caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     assert image_settings(NAME, OLD) == {}
     assert "preprocessor_config.json is not downloaded" in caplog.text
     (REPOSITORY / "snapshots" / OLD / "preprocessor_config.json").write_text("{")

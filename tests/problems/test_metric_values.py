@@ -15,8 +15,9 @@ from support.small_federation import CLIENTS, THREE, arrays, problem, simulate, 
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
+from fedsim.core.repeats import shown_texts
 from fedsim.data.partitions import Iid, Natural
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
@@ -57,7 +58,7 @@ def prepared(metrics, test_examples=60, **settings):
 
 @pytest.fixture(autouse=True)
 def _new_warnings():
-    warn_once.cache_clear()
+    shown_texts().clear()
 
 
 RUNS = {

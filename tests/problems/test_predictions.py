@@ -14,8 +14,9 @@ from torch.nn import functional
 
 import fedsim
 from fedsim import Classification, LocalSGD, Regression, Stop
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.core.repeats import shown_texts
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid, Pathological
 from fedsim.local_rules import Adversarial
@@ -164,7 +165,7 @@ WEIGHTS = [1.0, 2.0, 6.0]
 def test_weights_that_cancel_get_a_warning(
     settings: dict[str, Any], classes: int, remedy: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     Classification(data(THREE), Logistic(), Pathological(classes), **settings).prepare(3, Randomness(0))
     assert (
         ("cancel on 3 of 3 clients" in caplog.text and remedy in caplog.text) if remedy else "cancel" not in caplog.text

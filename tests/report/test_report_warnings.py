@@ -12,7 +12,7 @@ from support.written_runs import groups_of, made_up_run, write_run
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.overrides import parse
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.data import Dataset
 from fedsim.problems.models import Logistic
 from fedsim.report import make_report
@@ -43,7 +43,7 @@ def test_groups_with_different_problems_get_a_warning(tmp_path, capsys):
 
 @pytest.mark.parametrize(("more", "warnings"), [([], 1), (["problem=quadratic"], 0)])
 def test_a_sweep_names_what_its_strategies_bring(more, warnings, caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     words = ["strategy=fedavg,fedzo", "seed=0,1", *more]
     warn_of_own_defaults(words, values_by_key(parse(words)))
     assert (
@@ -58,7 +58,7 @@ def test_the_summary_and_the_last_line_show_a_divergence():
 
 
 def test_a_model_without_shared_parameters_gets_a_warning(caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     fedsim.simulate(FedAvg(), classification(private="head", client_test=0.2), stop=fedsim.Stop(rounds=1), clients=5)
     assert "all parameters are private" in caplog.text
 

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.core.errors import warn_once
-from fedsim.core.repeats import counting_repeats, print_for_a_run
+from fedsim.core.repeats import counting_repeats, print_for_a_run, shown_texts
 from fedsim.strategies.fedavg import FedAvg
 
 CODE = """import warnings
@@ -29,7 +29,7 @@ class Loud(FedAvg):
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    warn_once.cache_clear()
+    shown_texts().clear()
     yield
     sys.modules.pop("loud", None)
 

@@ -19,7 +19,7 @@ from support import hashes
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core import files
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.runs.storage import directory as record
 from fedsim.strategies.fedbuff import FedBuff
 
@@ -200,7 +200,7 @@ def test_a_file_system_without_locks_causes_one_warning(
     def without(*_: object) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    warn_once.cache_clear()
+    shown_texts().clear()
     monkeypatch.setattr(fcntl, "flock", without)
     with caplog.at_level(logging.WARNING, "fedsim"):
         for overwrite in (False, True):

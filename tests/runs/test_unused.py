@@ -12,7 +12,7 @@ from fedsim.aggregation.robust import Median
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.devices import Faults
 from fedsim.devices.availability import Charging
 from fedsim.devices.compute import LognormalCompute
@@ -85,7 +85,7 @@ def test_defaults_get_no_warning(strategy, problem, caplog):
 
 @pytest.mark.parametrize("name", ["fedau", "dpsgd", "rerce_clu"])
 def test_an_unused_cohort_gets_a_warning_and_changes_nothing(name, tmp_path, caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     words = ["run", f"strategy={name}", "problem=least_squares", "clients=12", "rounds=1"]
     assert main([*words, f"out={tmp_path / 'plain'}"]) == 0
     assert main([*words, "cohort=5", f"out={tmp_path / 'given'}"]) == 0
@@ -94,6 +94,6 @@ def test_an_unused_cohort_gets_a_warning_and_changes_nothing(name, tmp_path, cap
 
 
 def test_a_stored_configuration_can_be_built_with_warnings(caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     Assembly(*compose_run(["topology=full", "faults.detect=3"], TESTS), strict=False)
     assert [line.partition(":")[0] for line in caplog.messages] == ["topology=full", "faults.detect=3"]

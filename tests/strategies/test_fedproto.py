@@ -27,7 +27,7 @@ from torch.nn.functional import cross_entropy
 import fedsim
 from fedsim import CheckpointSchedule, LocalSGD
 from fedsim.communication.attacks import LabelFlip
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.local_rules import Ditto
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedproto import FedProto
@@ -213,7 +213,7 @@ def test_a_sketch_is_rejected_with_private_layers_of_several_architectures():
     ids=["norm", "loss", "shared layer", "features"],
 )
 def test_an_undeclared_statistic_gets_a_warning_and_the_results_of_a_declared_one(compute, size, caplog):
-    warn_once.cache_clear()
+    shown_texts().clear()
     declared = Listener(uploading(compute, size, sent_as_statistics=("mean",)))
     silent = Listener(uploading(compute, size))
     run = simulate(declared, problem(private="0.*"))

@@ -13,7 +13,8 @@ from support.quiet import check_quiet
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.core.repeats import shown_texts
 from fedsim.report import make_report
 from fedsim.studies.command import INCLUDED, SITES, _study_file
 from fedsim.studies.definition.cases import cases_of
@@ -187,7 +188,7 @@ def test_a_study_prints_a_finding_of_the_data_check_once(clinics: pd.DataFrame, 
     clinics[::3].assign(b=0).to_csv("clinics/site0.csv", index=False)
     data = {"data": "table", "data.path": "clinics", "data.label": "ill", "data.client": "file", "partition": "natural"}
     settings = {**data, "clients": 3, "cohort": 3, "model": "logistic"}
-    warn_once.cache_clear()
+    shown_texts().clear()
     result = fedsim.compare({"settings": settings, "budget": {"rounds": 1}, "seeds": [0], "methods": {"A": {}}}, jobs=1)
     assert (capsys.readouterr().err + caplog.text).count("column b is constant") == 1
     assert any("column b is constant" in line for line in result.report.warnings)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
-from fedsim.core.errors import warn_once
+from fedsim.core.repeats import shown_texts
 from fedsim.local_rules import FedRep
 from fedsim.optimizers import MFAC, MKOR, AdaBelief, AdamW, LocalAdagrad, Nesterov, Optimizer
 from fedsim.optimizers.base import Memory
@@ -110,7 +110,7 @@ def test_clients_with_different_steps_get_the_same_bits_in_a_stack(settings: dic
 
 
 def test_a_share_of_one_warns_that_nothing_is_shared(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     body, _, _ = trained(FedRep(private_share=1))
     assert torch.equal(body, vector(network()[0]))
     assert "local.private_share=1: the shared layers are never trained" in caplog.text

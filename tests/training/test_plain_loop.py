@@ -17,8 +17,8 @@ from torch.nn.functional import cross_entropy
 
 import fedsim
 from fedsim import LocalSGD
-from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
+from fedsim.core.repeats import shown_texts
 from fedsim.data import Dataset, Iid
 from fedsim.local_rules.sam import SAM
 from fedsim.optimizers import AdamW
@@ -183,6 +183,6 @@ def test_a_gradient_at_the_downloaded_model_does_not_change_what_the_update_refe
 
 
 def test_a_replaced_parameter_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+    shown_texts().clear()
     assert_as_plain_loop("replaced parameter", "sgd")
     assert "replaces the parameter 3.weight, so it is not trained" in caplog.text

@@ -73,13 +73,16 @@ def test_other_targets_and_settings_get_their_own_data(first: str, second: str, 
     assert hashing.call_count == 4
 
 
-def loads(hashing: Mock, source: Any, other: Any = None, encoding: Any = None) -> int:
+def loads(
+    hashing: Mock, source: Any, within: Any = contextlib.nullcontext, other: Any = None, encoding: Any = None
+) -> int:
     """Return how often two runs of one command load the data of a source, or those of an ``other`` one."""
     config = {"problem": {"_target_": "fedsim.Classification"}, "data": {"_target_": "fedsim.data.TableFile"}}
     hashing.reset_mock()
     with sharing_data(), with_shared_data(SimpleNamespace(config=config, problem=SimpleNamespace(data=source))):
         for _ in range(2):
-            loading.LOADER.get()(other or source, "classes", encoding)
+            with within():
+                loading.LOADER.get()(other or source, "classes", encoding)
     assert DATA_FOLDER.get() is None
     return hashing.call_count
 
@@ -98,7 +101,7 @@ def test_a_source_that_is_not_shared_gets_its_targets_and_encoding() -> None:
     encoding = TableFile("rows.csv", label="y", features=["x"], scaling="none").load(targets="numbers").encoding
     assembly = Assembly(*compose_run(TABLE, Path.cwd()))
     with sharing_data(), with_shared_data(assembly):
-        data, _ = loading.load_and_hash(other, "numbers", encoding)
+        data, _ = loading.LOADER.get()(other, "numbers", encoding)
     assert (data.targets, data.train_x.max().item()) == ("numbers", pytest.approx(ROWS, abs=3))
 
 
