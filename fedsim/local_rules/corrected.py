@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import is_fedsim
 from fedsim.core.shortcuts import ending_override
 
 
@@ -21,13 +22,20 @@ class CorrectedSGD(LocalSGD):
     from it. For a formula of another form, override ``direction``; the steps are then made one by one.
     """
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        # Each included rule gets its own `direction`, so that `super(AugmentedSGD, self)` skips its correction.
+        if is_fedsim(cls.__module__) and "corrected_by" in vars(cls):
+            cls.direction = _whole_direction  # type: ignore[method-assign]
+        super().__init_subclass__(**options)
+
     def corrected_by(self, ctx: Context) -> Correction:
         """Return ``scale``, ``minus`` and ``plus``. This is called after :meth:`begin`, once or in every step."""
         return Correction()
 
     @override
     def direction(self, ctx: Context, x: Tensor, batch: Any) -> Tensor:
-        return _direction(self, 0, ctx, x, batch)
+        skipped = int(vars(_levels(self)[0]).get("direction") is _whole_direction)
+        return _direction(self, skipped, ctx, x, batch)
 
     @override
     def as_correction(self, ctx: Context) -> Correction | None:
@@ -45,7 +53,7 @@ class CorrectedSGD(LocalSGD):
     @override
     def wrapping(cls, local: LocalSGD | None, **settings: Any) -> Self:
         kind = type(local)
-        if isinstance(local, CorrectedSGD) and type(local).direction is not CorrectedSGD.direction:
+        if isinstance(local, CorrectedSGD) and type(local).direction not in (CorrectedSGD.direction, _whole_direction):
             raise ConfigError(
                 f"local._target_={kind.__module__}.{kind.__qualname__}: its direction would replace the correction of "
                 "this strategy, as both derive from CorrectedSGD; derive it from LocalSGD"
@@ -114,6 +122,10 @@ def _levels(rule: CorrectedSGD) -> list[type]:
     """Return the class that each correction of a rule stems from: its own, then that of a rule which it wraps."""
     stating = [each for each in type(rule).__mro__ if "corrected_by" in vars(each) and CorrectedSGD in each.__mro__[1:]]
     return [each for each in stating if set(stating).isdisjoint(each.__mro__[1:])] or [type(rule)]
+
+
+def _whole_direction(self: CorrectedSGD, ctx: Context, x: Tensor, batch: Any) -> Tensor:
+    return _direction(self, 0, ctx, x, batch)
 
 
 def _direction(rule: Any, level: int, ctx: Context, x: Tensor, batch: Any) -> Tensor:

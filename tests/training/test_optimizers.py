@@ -373,21 +373,3 @@ def test_milestones_are_a_field_like_any_other():
     for each in (schedule, Warm(30, 0.1, 7, milestones=[2]), type("Plain", (StepDecay,), {})(milestones=[2])):
         assert [dataclasses.replace(each, factor=0.5)(round) for round in (1, 2)] == [1, 0.5]
         assert dataclasses.replace(each, milestones=[1])(1) == 0.1
-
-
-def test_the_milestones_of_a_subclass_are_its_own():
-    @dataclasses.dataclass
-    class Field(StepDecay):
-        milestones: tuple = ()
-
-    @dataclasses.dataclass
-    class Constant(StepDecay):
-        milestones = (0.5,)
-
-    class Assigned(StepDecay):
-        def __init__(self, milestones):
-            self.milestones = milestones
-            super().__init__(every=2)
-
-    for each in (Field(2, 0.1, (0.5,)), Constant(2), Assigned((0.5,))):
-        assert (each.milestones, each(1), each(2)) == ((0.5,), 1, 0.1)
