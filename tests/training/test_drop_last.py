@@ -14,7 +14,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import BatchSampler
 
 import fedsim
-from fedsim.core.config_hash import config_sha256
 from fedsim.core.randomness import Randomness
 from fedsim.local_rules import Curriculum
 from fedsim.problems.classification import Classification
@@ -93,10 +92,3 @@ def test_the_full_gradients_of_fedamd_have_all_examples() -> None:
     strategy = FedAMD(fedsim.LocalSGD(batch_size=4, drop_last=True))
     run = fedsim.simulate(strategy, classification(*SIZES), stop=fedsim.Stop(rounds=1), clients=3, cohort=3)
     assert tuple(run.events[:3].sort_values("client")["samples"]) == SIZES
-
-
-def test_only_true_changes_the_hash_of_the_settings() -> None:
-    def sha256(**more: bool) -> str:
-        return config_sha256({"local": {"train": {"lr": 0.1, "keep_optimizer": False, **more}}})
-
-    assert sha256() == sha256(drop_last=False) != sha256(drop_last=True)

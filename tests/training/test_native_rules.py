@@ -195,7 +195,7 @@ def test_gradients_elsewhere_are_the_error_of_the_task(
 ) -> None:
     results = trained("native", Asking(change, whole))
     assert all(each.error is not None for each in results)
-    with pytest.raises(fedsim.core.checks.TaskError, match=said):
+    with pytest.raises(fedsim.core.errors.TaskError, match=said):
         raise results[0].error  # type: ignore[misc]
 
 
