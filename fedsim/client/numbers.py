@@ -55,9 +55,6 @@ def check_numbers(rule: LocalSGD, numbers: Numbers) -> None:
     ours.__post_init__(other)
 
 
-def changes_admm_penalty(rule: LocalSGD, numbers: Numbers) -> bool:
-    """Return whether numbers give FedADMM's clients another rho."""
-    return is_admm(rule) and not getattr(rule, "released", False) and "penalty" in dict(numbers)
 
 
 def is_admm(rule: LocalSGD) -> bool:

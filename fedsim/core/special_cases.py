@@ -17,8 +17,6 @@ UNSCHEDULED_WARNING = (
 )
 
 
-GPU_ROUNDING = "gpu_rounding"
-"""A GPU has run fused backward passes in stacks, large pieces of DP-SGD, the strict mode or the server's passes."""
 
 NOT_DETERMINISTIC = "not_deterministic"
 """A GPU has run an operation without a deterministic implementation."""
@@ -26,5 +24,5 @@ NOT_DETERMINISTIC = "not_deterministic"
 NOT_STRICT = "not_strict"
 """Torch's strict mode has rejected an operation of a task, and the run goes on without it."""
 
-OF_TASKS = (GPU_ROUNDING, NOT_DETERMINISTIC, NOT_STRICT)
+OF_TASKS = (NOT_DETERMINISTIC, NOT_STRICT)
 """The cases that trainers report."""

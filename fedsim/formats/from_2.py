@@ -104,12 +104,25 @@ def _add_entries(config: Values, manifest: Values) -> None:
     if first := re.search(r"'fedsim (\S+) -> ", str(manifest.get("changed_on_resume"))):
         manifest[BEGUN_BY] = first[1]
     began = release_of(manifest.get(BEGUN_BY, manifest.get("fedsim")))
-    if began < (0, 4) and _class_name(config, "privacy") == "ExampleNoise":
-        manifest[UNSOUND] = "its DP-SGD has followed the plan of a release before 0.4.0"
+    if reason := _why_unsound(config, began):
+        manifest[UNSOUND] = reason
     if "files" not in manifest:
         manifest["files"] = _read_files(config, manifest)
     if began < (0, 13) and not manifest.get("own_code"):  # included methods have read the limit without need
         manifest["read_round_limit"] = False
+
+
+def _why_unsound(config: Values, began: tuple[int, ...]) -> str:
+    """Return why today's code cannot continue a run although its data have the same hash; empty if it can."""
+    if began < (0, 3) and _class_name(config, "model") == "HuggingFace":
+        return "releases before 0.3.0 built pretrained models in another way"
+    if began < (0, 4) and _class_name(config, "privacy") == "ExampleNoise":
+        return "its DP-SGD has followed the plan of a release before 0.4.0"
+    if began < (0, 4) and section_in(config, "data").get("group"):
+        return "releases before 0.4.0 held out other groups"
+    if began < (0, 5) and _class_name(config, "partition") == "Natural":
+        return "releases before 0.5.0 may have numbered its clients in another order"
+    return ""
 
 
 def _class_name(config: Values, group: str) -> str:
