@@ -15,8 +15,6 @@ from fedsim.runs.storage.directory import InUseError, check_free, in_use, resume
 from fedsim.sweeps.one_run.inputs import Planned
 from fedsim.sweeps.one_run.members import Action
 
-__all__: list[str] = []
-
 
 class _Objection(NamedTuple):
     """How a stored run differs from the planned one, and whether ``fedsim resume`` then needs ``--allow-changes``."""

@@ -6,35 +6,25 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from fedsim.configuration.choices import (
-    CONFIG_FOLDER,
-    GROUPS,
-    choice_file,
-)
 from fedsim.configuration.compose import (
     Composer,
 )
 from fedsim.configuration.error_texts import first_line
-from fedsim.configuration.experiments import as_command, for_hydra
 from fedsim.configuration.overrides import (
     parse,
     read_words,
-    swept_values,
 )
 from fedsim.configuration.resolving import as_current_job, choice_names, resolved
-from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.shell import quoted
 from fedsim.runs import print_warning
-from fedsim.runs.trust import distrusting
 
 HYDRA_KEYS = ("hydra.run.dir", "hydra.searchpath")
 """Settings of Hydra that take effect in a single run."""
@@ -65,7 +55,6 @@ def compose_command(words: Sequence[str], sweep_hint: str) -> tuple[dict[str, An
             raise ConfigError(f"{text}: several values are a sweep, {sweep_hint}{hint}")
         if re.match(r"hydra[./]", key) and key not in HYDRA_KEYS:
             raise ConfigError(f"{text}: has no effect in one run, {suggest(key, HYDRA_KEYS)}")
-    check_experiments(overrides)
     config = Composer()(overrides)
     _warn_of_hydra_settings(config.hydra)
     values = resolved(config)
@@ -87,23 +76,6 @@ def _warn_of_hydra_settings(hydra: DictConfig) -> None:
     if keys := [f"hydra.{key}" for key, value in is_set.items() if value]:
         hint = "; for a sweep add -m" if is_set["mode"] or is_set["sweeper.params"] else ""
         print_warning(f"{', '.join(keys)}: has no effect in one run{hint}")
-
-
-def check_experiments(overrides: Sequence[str]) -> None:
-    """Reject a file of the current folder that replaces a choice of one of fedsim's experiments, unless it is given.
-
-    The user has not asked for this file, and the folder may be another person's.
-    """
-    given = {each.key_or_group: each for each in parse(overrides)}
-    if (chosen := given.get("experiment")) is None:
-        return
-    for name in swept_values(chosen) if chosen.is_sweep_override() else [str(chosen.value())]:
-        path = choice_file("experiment", name.removesuffix(".yaml"), Path.cwd())
-        if path is not None and path.is_relative_to(CONFIG_FOLDER):
-            for group, choice in as_command(for_hydra(read_settings(path), GROUPS, path)).items():
-                if group in GROUPS and group not in given:
-                    with distrusting(f"if you trust it, add {group}={choice}"):
-                        choice_file(group, choice, Path.cwd())
 
 
 def check_same_folder(key: str, folder: str, out: str | None) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.configuration.choices import choice_file, choices, read_choice
+from fedsim.configuration.choices import check_named, choice_file, choices, read_choice
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 
@@ -36,5 +36,6 @@ def _spelled_out(entry: Any, folder: Path) -> Any:
     name, known = str(settings.pop("model")), choices("model", folder)
     if name not in known or (path := choice_file("model", name, folder)) is None:
         raise ConfigError(f"model.models: {name} is an unknown name, {suggest(name, known)}")
+    check_named("model", name, folder)
     # Without the class's defaults, which an untrusted study must not import.
     return {**read_choice("model", path), **settings}

@@ -23,6 +23,7 @@ from fedsim.configuration.choices import (
     CONFIG_NAME,
     GROUPS,
     ChoiceSearchPath,
+    check_defaults,
     is_our_search,
     package_of,
 )
@@ -58,8 +59,9 @@ class OtherFiles(ConfigSource):
     def load_config(self, config_path: str) -> ConfigResult:
         if (path := self._find(config_path)) is None:
             raise ConfigLoadError(f"{config_path}: not found")
-        config = OmegaConf.create(read_settings(path))
-        return ConfigResult(self.provider, self.full_path(), config, {"package": package_of(path)})
+        config = read_settings(path)
+        check_defaults(config_path.rpartition("/")[0], path, config)
+        return ConfigResult(self.provider, self.full_path(), OmegaConf.create(config), {"package": package_of(path)})
 
     @override
     def is_config(self, config_path: str) -> bool:

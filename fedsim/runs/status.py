@@ -33,7 +33,7 @@ def _status(path: Path, in_index: str | None) -> str:
         return DONE
     if locked:
         return RUNNING
-    if os.path.exists(path / FAILURE_FILE) or in_index == FAILED:  # up to 0.9.0, only the index has failures
+    if os.path.exists(path / FAILURE_FILE) or in_index == FAILED:
         return FAILED
     if not os.path.exists(path / "config.yaml"):
         return WAITING
@@ -41,9 +41,7 @@ def _status(path: Path, in_index: str | None) -> str:
 
 
 def error_of(path: Path) -> str:
-    """Return the error of a failed run. Up to 0.9.0, it is only in the last line of its log."""
+    """Return the error of a failed run."""
     with contextlib.suppress(OSError, ValueError):
         return read_text(path / FAILURE_FILE)
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        return read_text(path / "run.log").strip().splitlines()[-1]
     return "no error was recorded"

@@ -18,8 +18,6 @@ from fedsim.sweeps.one_run.members import MemberRunner
 from fedsim.sweeps.one_run.outdated import Redo
 from fedsim.sweeps.one_run.shared_settings import without_unused
 
-__all__: list[str] = []
-
 
 def foresee_sweep(config: DictConfig, words: Sequence[str], runner: MemberRunner, folder: Path | None) -> Forecast:
     """Return what a sweep would do, given its configuration and all its overrides."""

@@ -25,7 +25,7 @@ def _of_original(name: str) -> Any:
 class SweepConfigLoader(ConfigLoader):
     """The loader that Hydra's plugins get. Launchers call it for each run, possibly on another machine.
 
-    Hydra's own loader lacks the choices of the first release, and defaults that depend on other choices.
+    Hydra's own loader lacks the defaults that depend on other choices.
 
     Args:
         original: Hydra's loader, which has all other methods.

@@ -33,8 +33,6 @@ from fedsim.sweeps.one_run.naming import subdir
 from fedsim.sweeps.one_run.retries import FirstRun
 from fedsim.sweeps.one_run.stops import Stop, StoppedError
 
-__all__: list[str] = []
-
 ENDED_BY_ITSELF = ("FAILED", "COMPLETED", "INTERRUPTED", "FINISHED")
 """States of jobs that the scheduler has not ended: two of Slurm, and two of submitit's local jobs."""
 

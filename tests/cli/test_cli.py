@@ -317,7 +317,7 @@ def test_a_choice_named_like_ours_is_refused(path: str, folder: Path, capsys: py
     (folder / path).parent.mkdir(parents=True, exist_ok=True)
     (folder / path).write_text("# Mine\n_target_: fedsim.strategies.fedavg.FedAvg\nserver_lr: 0.1  # mine\n")
     assert main(["run", *QUICK, "strategy=fedavg"]) == 2
-    assert "fedsim already has a strategy=fedavg" in capsys.readouterr().err
+    assert "strategy=fedavg: is one of fedsim's choices" in capsys.readouterr().err
 
 
 def test_numbers_in_a_users_yaml_are_read_as_hydra_reads_them(folder: Path) -> None:
@@ -380,7 +380,7 @@ WRONG = {
     "strategy=fedadam server.tau=1e308": "server.tau=1e+308: must be a number > 0, and no larger than 1e+15",
     "model.hidden=1000000000": "model.hidden=1000000000: must be a whole number from 1 to 1000000",
     "compute._target_=builtins.dict": "compute._target_=builtins.dict: must be a class or function with a signature",
-    "compute._target_=fedsim.SAM": "compute.jitter=0.0: unknown key",
+    "compute._target_=fedsim.SAM": "is a SAM, must be a Compute",
     "network=none network._target_=fedsim.aggregation.PlainStep": "is a PlainStep, must be a Network",
     "strategy._target_=..x.y": "strategy._target_=..x.y: ..x cannot be imported: TypeError",
     "strategy._target_=raises.AtOnce": "raises cannot be imported: ZeroDivisionError: division by zero (raises.py",

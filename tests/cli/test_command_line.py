@@ -162,7 +162,7 @@ def test_a_hydra_project_in_the_folder_does_not_disturb(capsys: pytest.CaptureFi
         ("strategy=fedavg", "conf/strategy/fedavg.yaml"),
         ("experiment=mine", "conf/data/mnist.yaml"),
     ):
-        with pytest.raises(ConfigError, match=f"{path}: fedsim already has a .*, give yours another name$"):
+        with pytest.raises(ConfigError, match=f"{path}; rename the file"):
             compose_run([override], folder)
 
 

@@ -5,6 +5,7 @@ from typing import Any, List, Literal  # noqa: UP035
 
 import pytest
 
+from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import build, convert
 from fedsim.core.errors import ConfigError
@@ -60,13 +61,17 @@ def test_a_setting_whose_default_is_a_tuple_can_be_given(tmp_path):
         compose_run(["model=sized", "model.size=4"], tmp_path)
 
 
-class EarlierNetwork(ConstantNetwork):
+class PlainNetwork(ConstantNetwork):
     def __init__(self, down, up, latency):
         super().__init__(down, up, latency)
 
 
-def test_a_class_with_the_settings_of_an_earlier_release_can_replace_that_of_a_choice(tmp_path):
-    section = compose_run(["network.up=3"], tmp_path)[0]["network"] | {"_target_": f"{__name__}.EarlierNetwork"}
-    assert build(section, "network").up_mbps == 3
+@pytest.mark.parametrize("choice", ["constant", "extended"])
+def test_a_class_with_fewer_settings_can_replace_that_of_a_choice(choice, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "conf/network").mkdir(parents=True)
+    (tmp_path / "conf/network/extended.yaml").write_text("defaults: [constant]\n")
+    words = [f"network={choice}", "network.up=3", f"network._target_={__name__}.PlainNetwork"]
+    assert Assembly(*compose_run(words, tmp_path)).system.network.up_mbps == 3
     with pytest.raises(ConfigError, match=r"network\.server_in=5: unknown key"):
-        build(section | {"server_in": 5}, "network")
+        Assembly(*compose_run([*words, "network.server_in=5"], tmp_path))

@@ -120,14 +120,6 @@ def test_a_printed_override_sets_exactly_its_text() -> None:
         assert compose(read_words([word])).out == text
 
 
-@pytest.mark.parametrize("name", ["first", "first.yaml"])
-def test_a_file_with_the_name_of_our_experiment_is_named(
-    name: str, tmp_path: Path, capsys: pytest.CaptureFixture
-) -> None:
-    assert composed(tmp_path, "first.yaml", b"clients: 3", f"experiment={name}")[0]["clients"] != 3
-    assert "first.yaml: is not used, because fedsim has" in capsys.readouterr().err
-
-
 def test_a_missing_or_empty_file_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ConfigError, match=r"^experiment=my/nope\S*: no such \.yaml or \.yml file"):
         compose_run(["experiment=my/nope.yaml"], tmp_path)

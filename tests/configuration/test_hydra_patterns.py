@@ -86,7 +86,6 @@ def test_no_file_takes_the_place_of_one_of_fedsim_or_hydra() -> None:
     usual = values("strategy=fedasync clients=5 +debug=short")
     names = "config", "plugins", "hydra/config", "hydra/launcher/fedsim", "hydra/output/default", "clients/5"
     write({f"conf/{name}.yaml": f"{GLOBAL}seed: 9\n" for name in names})
-    write({"conf/strategy/fedasync.yaml": "defaults: [fedbuff]\n"})
     assert values("strategy=fedasync clients=5 +debug=short") == usual
 
 

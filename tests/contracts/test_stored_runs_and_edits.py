@@ -79,7 +79,7 @@ def study():
 def returned_by_a_node():
     """The stored run stands for one of a node that lacks the edit. It is checked before its start and after its end."""
     run, inputs = ClusterRun(Path("returned"), *compose_run(WORDS, Path.cwd())), Inputs()
-    ended = node_run.Ended(files=node_run.read_files(Path("complete/run")), name="returned")
+    ended = node_run.Ended(files=node_run.read_files(Path("complete/run")))
     try:
         node_run._compare(run.job(inputs, False), ended, fedsim.load("complete/run").manifest, None)
     except fedsim.ConfigError as error:

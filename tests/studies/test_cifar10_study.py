@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import json
-import os
 import pickle
 import re
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -17,14 +13,11 @@ import pytest
 import yaml
 from support import ROOT, manual
 from support.quiet import check_quiet
-from support.releases import CODE, RELEASES, unpack
-from support.scripted import hashes
 
 import fedsim
 from experiments.cifar10.__main__ import write
 from experiments.cifar10.stored import store, stored_groups
 from fedsim.studies.definition.file import read_study
-from fedsim.studies.folder.begun import as_begun
 from fedsim.studies.planning.plan import Plan
 
 
@@ -171,55 +164,3 @@ def test_the_stored_runs_have_the_best_rates_of_the_stored_trials() -> None:
     assert {each.label: each.settings["local.lr"] for each in study.methods if not each.grid} == best
     for label, runs in stored_groups(folder).items():
         assert {run.column("lr")[0] for run in runs} == {best[label]}
-
-
-SMALL_NET = """
-from torch import nn
-from fedsim.problems.models import ResNet18Gn
-
-class Net(ResNet18Gn):
-    def build(self, shape, outputs):
-        return nn.Sequential(nn.Conv2d(3, 4, 8, 8), nn.GroupNorm(2, 4), nn.GELU(), nn.Flatten(), nn.Linear(64, outputs))
-"""
-"""With GELU it is trained by autograd, as the ResNet is. The manual GroupNorm would round otherwise than 0.6.0."""
-
-STOPPED_STUDY = """
-import contextlib, json, shutil, sys
-import fedsim
-from fedsim.configuration.assemble import Assembly
-from fedsim.core.errors import Interrupted
-
-def interrupt(sim):
-    if sim.version == 2:
-        raise Interrupted("test", 2)
-
-assert fedsim.__version__ == "0.6.0"
-first, second = fedsim.compare(*json.loads(sys.argv[1]), out="study", jobs=1).groups["DFedSAM-MGS, Same rounds"]
-again = Assembly({**first.config, "out": str(first.path)}, first.manifest["choices"])
-for run in (first, second):
-    shutil.move(run.path, f"whole{run.seed}")
-with contextlib.suppress(Interrupted):
-    again.run(interrupt)
-"""
-
-
-def test_a_stopped_study_of_0_6_goes_on_as_it_began(monkeypatch: pytest.MonkeyPatch) -> None:
-    unpack(RELEASES / "0.6.0" / CODE, Path("release"))
-    Path("small_resnet.py").write_text(SMALL_NET)
-    monkeypatch.syspath_prepend(Path.cwd())
-    study = {"base": "cifar10", "methods": OTHERS}
-    words = [*BRIEF, "model._target_=small_resnet.Net", "pool.kernel=torch", "seed=0,1"]
-    command = [sys.executable, "-c", STOPPED_STUDY, json.dumps([study, *words])]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(Path("release").absolute())}, check=True)
-    assert list(Path("study/final").glob("dfedsam*/checkpoint/checkpoint-*"))
-    groups = fedsim.compare("cifar10", *words, out="study", jobs=1, allow_changes=True, trust=True).groups
-    assert [run.manifest["fedsim"] for run in groups["FedAvg, Same rounds"]] == ["0.6.0"] * 2
-    runs = groups["DFedSAM-MGS, Same rounds"]
-    assert runs[0].manifest["changed_on_resume"]
-    assert list(map(hashes, runs)) == [hashes(fedsim.load(f"whole{seed}")) for seed in (0, 1)]
-    own = read_study({"base": "cifar10", "methods": {"DFedSAM-MGS": {"strategy.eval_peers": "end"}}}, {})
-    settings = as_begun(own, Path("study"), False)[0].methods[4].settings
-    assert (settings["strategy.eval_peers"], settings["strategy.mix_online_only"]) == ("end", False)
-    for run in runs:
-        shutil.rmtree(run.path)
-    assert as_begun(own, Path("study"), False) == (own, [])

@@ -16,8 +16,8 @@ from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.group_list import Groups
 
-_LATER_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
-"""Keys of a case that the lists of earlier releases lack."""
+_OPTIONAL_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
+"""Keys of texts that a stored case may lack."""
 
 AFTER_BASE = "stated after the results of the base"
 """An entry of ``Claim.changed`` that is no setting."""
@@ -177,10 +177,10 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() | {"figure", "claims", "limitations", "labels", *_LATER_TEXTS} == vars(Case()).keys()
+        and entry.keys() | {"figure", "claims", "limitations", "labels", *_OPTIONAL_TEXTS} == vars(Case()).keys()
         and all(isinstance(entry.get(key, {}), dict) for key in ("figure", "labels"))
         and _are_texts(list(entry.get("labels", {}).values()))
-        and all(isinstance(entry.get(key, ""), str) for key in _LATER_TEXTS)
+        and all(isinstance(entry.get(key, ""), str) for key in _OPTIONAL_TEXTS)
         and _are_texts(entry.get("limitations", []))
         and isinstance(entry.get("claims", []), list)
         and all(map(_is_claim, entry.get("claims", ())))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_yaml
+from fedsim.formats.studies import is_tuning_of_study
 from fedsim.runs.grouping.cases import checked_cases, methods_by_label
 from fedsim.runs.grouping.group_list import (
     CASE_LIST,
@@ -32,10 +33,10 @@ class Notice(str):
 
 
 class StoredStudy:
-    """The folder of a study of any release. The constructor raises a FedsimError if its lists are damaged.
+    """The folder of a study. The constructor raises a FedsimError if its lists are damaged.
 
     Attributes:
-        plan: None for a study that was last run with 0.9.0 or earlier.
+        plan: None if the folder has none.
         finished: whether it has written the report of its present plan.
         cases: the entries of its cases.
         groups: its final runs by label. A finished study does not list the failed ones.
@@ -76,7 +77,7 @@ class StoredStudy:
     def notice(self) -> str:
         """A sentence with the number of missing final runs; empty for a finished study that has all."""
         if not (self.finished or self.plan):
-            return "Unfinished study of an earlier release: an unknown number of final runs is missing."
+            return "Unfinished study without a stored plan: an unknown number of final runs is missing."
         total = len(self._statuses)
         if self.plan:
             total += sum(each.unchosen for each in self.plan.undecided)
@@ -223,9 +224,7 @@ def is_study(folder: Path, names: Sequence[str], is_named: bool) -> bool:
         return True
     if TUNING not in names:
         return False
-    # Before 0.6.0, an unfinished study had no file of its own. Unlike a user's sweep, its keys have no values.
     try:
-        keys = read_yaml(folder / TUNING / "multirun.yaml")["hydra"]["sweeper"]["params"]
-        return set(keys.values()) == {""}
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return is_tuning_of_study(read_yaml(folder / TUNING / "multirun.yaml"))
+    except (OSError, ValueError):
         return False

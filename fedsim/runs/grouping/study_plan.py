@@ -17,6 +17,8 @@ PLAN_FILE = ".fedsim-plan.json"
 TUNING, FINAL = "tuning", "final"
 """The folders of the two sweeps within the folder of a study."""
 
+TUNING_FILE = "tuning.md"
+
 
 @dataclass(frozen=True)
 class MethodPlan:
@@ -124,7 +126,7 @@ _FIELDS = {kind: get_type_hints(kind) for kind in (MethodPlan, StudyPlan)}
 
 
 def _typed(value: Any, kind: Any) -> Any:
-    """Return a value of JSON as an annotated type, or raise a TypeError. Fields of later releases are ignored."""
+    """Return a value of JSON as an annotated type, or raise a TypeError. Unknown fields are ignored."""
     outer = dict if kind in _FIELDS else get_origin(kind) or kind
     if not isinstance(value, outer):
         raise TypeError(kind)

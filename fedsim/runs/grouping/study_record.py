@@ -7,9 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedsim.core import FORMAT
 from fedsim.core.errors import ConfigError
 from fedsim.core.files import write
-from fedsim.core.warning_kinds import AT_EDGE, Warned
+from fedsim.core.warning_kinds import Warned
+from fedsim.formats.studies import upgraded_record
+from fedsim.runs.grouping.study_plan import TUNING, TUNING_FILE
 from fedsim.runs.results import read_mapping
 
 STUDY_RECORD = ".fedsim-study.json"
@@ -25,9 +28,9 @@ class StudyRecord(NamedTuple):
         targets: the target of each scenario as a text, from before the first final result.
         claims: the conditions of each claim from that time.
         default_by: the default of ``tuning.by`` in this folder; empty before its first tuning, unless it has values
-            from a tuned base, and before 0.7.0.
-        default_seed: the default of ``tuning.seeds`` in this folder; None until it is tuned with one, and before 0.9.0.
-        stated_by: the ``tuning.by`` that its last tuning has stated; empty for the default, and before 0.13.0.
+            from a tuned base.
+        default_seed: the default of ``tuning.seeds`` in this folder; None until it is tuned with one.
+        stated_by: the ``tuning.by`` that its last tuning has stated; empty for the default.
     """
 
     warnings: Sequence[str] = ()
@@ -42,9 +45,10 @@ class StudyRecord(NamedTuple):
 
     @classmethod
     def read(cls, folder: Path) -> StudyRecord:
-        """Return the record of a study, which is empty before 0.6.0; raise a ConfigError if it is damaged."""
+        """Return the record of a study, which is empty without its file; raise a ConfigError if it is damaged."""
         path = folder / STUDY_RECORD
         content = read_mapping(path) if path.is_file() else {}
+        content = upgraded_record(content, path, has_tuning(folder))
         record = cls(**{name: content[name] for name in cls._fields if name in content})
         topics, severities = content.get("topics", {}), content.get("severities", {})
         if not (
@@ -63,7 +67,8 @@ class StudyRecord(NamedTuple):
     def write(self, folder: Path) -> None:
         """Write the record of a study; raise a ConfigError if this fails."""
         warned = [line for line in self.warnings if isinstance(line, Warned)]
-        content = self._asdict() | {"topics": {line: [line.topic, line.place] for line in warned}}
+        content = {"format": FORMAT, **self._asdict()}
+        content["topics"] = {line: [line.topic, line.place] for line in warned}
         content["severities"] = {line: line.severity for line in warned if line.severity}
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -72,12 +77,16 @@ class StudyRecord(NamedTuple):
             raise ConfigError(f"out={folder}: cannot be written: {error.strerror or error}") from None
 
 
+def has_tuning(folder: Path) -> bool:
+    """Return whether the study in a folder has begun to tune its methods."""
+    return any((folder / each).exists() for each in (TUNING, TUNING_FILE))
+
+
 def _with_topic(line: str, topics: Mapping[str, Sequence[str]], severities: Mapping[str, float]) -> str:
     if line in topics:
         topic, place = topics[line]
         return Warned(line, topic, place, severities.get(line, 0.0))
-    place, is_at_edge, _ = line.partition(f" is {AT_EDGE}; ")  # up to 0.11.0, a record had only the texts
-    return Warned(line, AT_EDGE, place) if is_at_edge else line
+    return line
 
 
 def _are_texts(value: Any) -> bool:

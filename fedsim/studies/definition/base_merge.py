@@ -55,7 +55,7 @@ def on_base(content: Mapping[str, Any]) -> dict[str, Any]:
         for section in (base, *scenarios.values()):
             section.pop("budget", None)
     varied = set[str]()
-    if isinstance(name, Mapping):  # with an included base, released studies rely on other rules
+    if isinstance(name, Mapping):  # the cases and labels of an included base are kept or replaced as a whole
         varied = vary.keys() - old_vary.keys()
         _narrow_cases(base, content, old_vary, settings)
         _merge_labels(base, content)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedsim.core.errors import FedsimError
 from fedsim.runs import load_all
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS, Case, Claim
-from fedsim.runs.grouping.listed_cases import listed_cases
 from fedsim.runs.grouping.study_record import StudyRecord
 from fedsim.studies.definition.cases import cases_of
 from fedsim.studies.definition.claims import changed_conditions, claim_conditions
@@ -26,13 +23,8 @@ def first_plan(study: Study, folder: Path, rerun: bool) -> StudyRecord:
     record = StudyRecord() if rerun else StudyRecord.read(folder)
     results = load_all([folder / FINAL], lambda _: None) if (folder / FINAL).is_dir() and not rerun else []
     targets = _targets([case for case, _ in cases_of(study)])
-    if any(run.seed in study.seeds for run in results):
-        if record.targets:
-            return record._replace(targets=targets | dict(record.targets))
-        with contextlib.suppress(FedsimError):
-            if cases := listed_cases([folder], warn=lambda _: None):  # a study of an earlier release
-                claims = {_key(each): dict[str, str]() for each in cases[0].claims}
-                return record._replace(targets=targets | _targets(cases), claims=claims)
+    if record.targets and any(run.seed in study.seeds for run in results):
+        return record._replace(targets=targets | dict(record.targets))
     claims = {_key(each): _conditions(each, study.stated or study) for each in study.claims}
     return record._replace(targets=targets, claims=claims)
 

@@ -30,8 +30,6 @@ from fedsim.runs import print_warning
 from fedsim.runs.results import read_mapping
 from fedsim.sweeps.one_run.members import WAIT_SECONDS
 
-__all__: list[str] = []
-
 PREFIX = ".fedsim-job"
 """The beginning of the names of these files, in the study's folder."""
 

@@ -10,8 +10,6 @@ from fedsim.runs.loading import Warn
 from fedsim.studies.definition.cases import cases_of
 from fedsim.studies.definition.study import Study
 
-__all__: list[str] = []
-
 
 def with_labels(groups: Groups, study: Study, warn: Warn) -> Groups:
     """Return the runs with the study's labels, and warn of unknown keys. A strategy's metrics are not known earlier."""

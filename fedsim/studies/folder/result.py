@@ -27,7 +27,7 @@ from fedsim.runs.grouping.cases import Case, case_list, label_in
 from fedsim.runs.grouping.group_list import CASE_LIST, GROUP_LIST
 from fedsim.runs.grouping.study_plan import FINAL as FINAL
 from fedsim.runs.grouping.study_plan import TUNING as TUNING
-from fedsim.runs.grouping.study_plan import StudyPlan
+from fedsim.runs.grouping.study_plan import TUNING_FILE, StudyPlan
 from fedsim.runs.loading import MARKER
 from fedsim.studies.definition.cases import cases_of
 from fedsim.studies.definition.study import Study
@@ -36,7 +36,7 @@ from fedsim.sweeps.one_run.index import check_folder
 if TYPE_CHECKING:
     import pandas as pd
 
-CHOSEN_FILE, TUNING_FILE = "chosen.yaml", "tuning.md"
+CHOSEN_FILE = "chosen.yaml"
 
 
 def check_study_folder(folder: Path, html: bool, overwrite: bool, beside_sweep: bool = True) -> None:

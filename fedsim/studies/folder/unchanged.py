@@ -16,8 +16,6 @@ from fedsim.runs.provenance.code.hashes import source_hashes
 from fedsim.runs.provenance.named_files import file_sha256
 from fedsim.studies.folder.result import FINAL, TUNING, StudyResult
 
-__all__: list[str] = []
-
 STAMP_FILE = ".fedsim-report"
 """Has a hash of a study's tables and figures, and of all that they were made from."""
 

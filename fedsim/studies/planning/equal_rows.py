@@ -10,8 +10,6 @@ from fedsim.runs.grouping.cases import Case
 from fedsim.runs.provenance.identity import data_path
 from fedsim.studies.definition.study import Method, Study
 
-__all__: list[str] = []
-
 
 def equal_row_lines(
     cases: Sequence[tuple[Case, Study]], runs: Iterable[tuple[Method, Mapping[str, Any]]]

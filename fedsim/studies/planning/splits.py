@@ -28,7 +28,7 @@ def brought_splits(study: Study) -> dict[str, Any]:
     brought: dict[str, Any] = {}
     for method in study.methods:
         given = merged(study.settings, method.settings)
-        if is_ours("strategy", str(given.get("strategy")), Path.cwd()):  # other classes are not imported here
+        if is_ours("strategy", str(given.get("strategy"))):  # other classes are not imported here
             with suppress(ConfigError):  # the check of the method reports it
                 pairs = (each.partition("=") for each in own_default_overrides(given, Path.cwd()))
                 brought |= {key: yaml.safe_load(value) for key, _, value in pairs if key.startswith("problem.")}

@@ -10,8 +10,6 @@ from fedsim.runs.storage.directory import linked_file
 from fedsim.studies.folder.result import CHOSEN_FILE, FINAL, TUNING
 from fedsim.sweeps.one_run.outdated import readable_runs
 
-__all__: list[str] = []
-
 
 def base_runs(bases: Sequence[Path]) -> list[Run]:
     """Return the runs beside the files of some bases, and warn of those that have links."""

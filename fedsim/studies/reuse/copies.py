@@ -30,8 +30,6 @@ from fedsim.studies.planning.plan import PlannedRun
 from fedsim.sweeps.one_run.inputs import Inputs, Planned
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
-__all__: list[str] = []
-
 OTHER_STRINGS = with_python_forms("if these do not affect the results, add --allow-changes", OF_COMPARE)
 """The end of the only reason of :func:`why_not_copied` that the user can overrule."""
 
@@ -66,7 +64,7 @@ def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs, allow_changes: 
 
 def _ingredients(run: PlannedRun, stored: Run, inputs: Inputs) -> Planned:
     """Return what a run would be made of. Its model is only built if the stored run depends on a pretrained one."""
-    identity = inputs.with_seed(run.config, run.choices, None)
+    identity = inputs.with_seed(run.config, run.choices)
     if FROZEN_HASH in stored.manifest or entry_of(stored.manifest, "versions").keys() - identity["versions"].keys():
         assembly = inputs.assembly(run.config, run.choices)
         problem = inputs.problem_of(assembly)

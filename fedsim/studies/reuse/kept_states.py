@@ -18,8 +18,6 @@ from fedsim.studies.folder.result import FINAL
 from fedsim.studies.planning.plan import PlannedRun
 from fedsim.sweeps.one_run.outdated import earlier_runs
 
-__all__: list[str] = []
-
 
 def keeping_states(runs: Sequence[PlannedRun], stage: Path) -> set[str]:
     """Return the names of the final runs for which the user has not given ``checkpoint.keep_final``."""

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedsim.core.config_hash import config_sha256, hashed_settings
+from fedsim.configuration.stated import without_defaults
+from fedsim.core.config_hash import hashed_settings
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
 from fedsim.runs import Run, print_warning
@@ -65,7 +66,7 @@ def shorter_runs(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache)
         if run.config["overwrite"] or cache.is_taken(path):
             continue
         budget = next(key for key in limited_costs() if run.config[key] is not None)
-        shorter = [each for each in stored if _is_shorter(each, run, budget) and cache.has_places_of(run, each)]
+        shorter = [each for each in stored if _is_shorter(each, run, budget) and cache.may_serve(run, each)]
         for source in sorted(shorter, key=lambda each: (-each.config[budget], _is_copy(each))):
             obstacle = (
                 _obstacle(source, run, budget)
@@ -85,12 +86,10 @@ def _is_shorter(stored: Run, run: PlannedRun, budget: str) -> bool:
     limit = stored.config.get(budget)
     if not isinstance(limit, int | float) or limit >= run.config[budget] or stored.seed != run.config["seed"]:
         return False
-    if stored.manifest["choices"].get("strategy") != run.choices.get("strategy"):
-        return False
 
     def is_alike(old: Any, new: Any) -> bool:
         if isinstance(old, Mapping) and isinstance(new, Mapping):
-            return all(is_alike(old[key], new[key]) for key in old.keys() & new.keys())  # releases add keys
+            return all(is_alike(old[key], new[key]) for key in old.keys() & new.keys())  # either may lack a default
         return bool(old == new or (old, new) == (limit, run.config[budget]))
 
     return is_alike(hashed_settings(without_places(stored.config)), hashed_settings(without_places(run.config)))
@@ -101,8 +100,8 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
     if status := pause_status(stored.path):
         return f"they were {status}"
     shortened = {**run.config, budget: stored.config[budget]}
-    if config_sha256(shortened) != config_sha256(stored.config):
-        old, new = (flat_settings(hashed_settings(each)) for each in (stored.config, shortened))
+    old, new = (flat_settings(hashed_settings(without_defaults(each))) for each in (stored.config, shortened))
+    if old != new:
         return f"other settings differ, too ({', '.join(key for key in old | new if old.get(key) != new.get(key))})"
     if stored.setting("privacy.epsilon"):
         return "privacy.epsilon has chosen their noise for the old budget"
@@ -120,8 +119,7 @@ def _obstacle(stored: Run, run: PlannedRun, budget: str) -> str:
 
 
 def _may_have_read_limit(stored: Run) -> bool:
-    has_own_code = bool(stored.manifest.get("own_code"))
-    return bool(stored.manifest.get("read_round_limit", has_own_code))
+    return bool(stored.manifest.get("read_round_limit", stored.manifest.get("own_code")))
 
 
 def _is_copy(stored: Run) -> bool:

@@ -38,8 +38,6 @@ from fedsim.sweeps.checking.forecast import (
 )
 from fedsim.sweeps.one_run.members import MemberRunner
 
-__all__: list[str] = []
-
 
 def dry_study(
     plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool, bases: Sequence[Path]
@@ -118,7 +116,7 @@ def _may_be_stored(plan: StudyPlan, tuning: StageRuns, spare: Counter[str]) -> d
     placed, found = tuning.placed(), Counter[str]()
     for each in plan.methods:
         trials = [placed[tuning.folder.parent / name] for name in each.tuning]
-        counts = [spare[trial_key(run.config, run.choices)] for run in trials]
+        counts = [spare[trial_key(run.config)] for run in trials]
         if each.possible:  # the grid may grow to any values
             counts = list(spare.values())
         found[each.label] += min(each.unchosen, max(counts, default=0))

@@ -123,14 +123,14 @@ class StageRuns:
                 f"{stage}: {describe(late)}, which changed during the study or differs on another machine; run the "
                 "study again"
             )
-        if older := [self._results[path.name] for path, each in differences.items() if each.has_other_fedsim]:
-            versions = ", ".join(sorted({str(run.manifest.get("fedsim")) for run in older}))
-            unknown = any("own_code" not in run.manifest for run in older)
-            self._warn(
-                f"{stage}: {len(older)} of {len(self._results)} runs were made with other code of fedsim ({versions})"
-                f"{', and changes to your files cannot be detected' if unknown else ''}; "
-                "to repeat all runs, add overwrite=true"
+        if others := [self._results[path.name] for path, each in differences.items() if each.has_other_fedsim]:
+            versions = ", ".join(dict.fromkeys(str(run.manifest.get("fedsim")) for run in others))
+            line = (
+                f"{stage}: {len(others)} of {len(self._results)} runs were made with other code of fedsim ({versions})"
             )
+            if any("own_code" not in run.manifest for run in others):
+                line += ", and changes to your files cannot be detected"
+            self._warn(f"{line}; to repeat all runs, give another out")
 
     def _make(self, runs: Sequence[PlannedRun], **options: Pause) -> None:
         """Launch runs. After a signal or a full disk the study ends, because it must not submit further jobs."""

@@ -1,7 +1,7 @@
 """Chooses the default of ``tuning.by``.
 
-A folder keeps its first default, so that an upgrade trains nothing again. New grids on a tuned base get the base's
-criterion, because an added method must not be tuned better than its baselines.
+A folder keeps its first default, so that a repeated command trains nothing again. New grids on a tuned base get the
+base's criterion, because an added method must not be tuned better than its baselines.
 """
 
 from __future__ import annotations
@@ -14,13 +14,11 @@ from pathlib import Path
 from fedsim.core.errors import ConfigError
 from fedsim.report.computed.choice import CRITERIA
 from fedsim.report.wording.sentences import named_or_counted
-from fedsim.runs.grouping.study_record import StudyRecord
+from fedsim.runs.grouping.study_record import StudyRecord, has_tuning
 from fedsim.studies.definition.study import Study
-from fedsim.studies.folder.result import CHOSEN_FILE, TUNING, TUNING_FILE
+from fedsim.studies.folder.result import CHOSEN_FILE
 from fedsim.studies.planning.plan import Plan
 from fedsim.studies.running.tuning import Tuning
-
-__all__: list[str] = []
 
 
 class DefaultCriterion:
@@ -32,19 +30,19 @@ class DefaultCriterion:
         self._as_ranked = "late" if study.rank_by == "late" or study.lacks_target_for("speed") else "speed"
         self._of_base = self._criterion_of_base(bases)
         self._by = self._of_base or self._as_ranked
-        if not plan.rerun and _has_tuning(folder):
-            self._by = _default_in(StudyRecord.read(folder))
+        if not plan.rerun and has_tuning(folder) and (kept := StudyRecord.read(folder).default_by) in CRITERIA:
+            self._by = kept
 
     def _criterion_of_base(self, bases: Sequence[Path]) -> str | None:
         for folder in (file.parent for file in bases if file.name == CHOSEN_FILE):
             record = StudyRecord()
             with contextlib.suppress(ConfigError):  # a base's folder is only read, so its damage cannot be mended here
                 record = StudyRecord.read(folder)
-            # The remedy for an old base is to state `speed`, which does not change the default of its folder.
+            # A base that states `speed` does not change the default of its folder.
             if self._as_ranked == "speed" and record.stated_by in CRITERIA:
                 return record.stated_by
-            if record.default_by or _has_tuning(folder):
-                return _default_in(record)
+            if record.default_by in CRITERIA:
+                return record.default_by
         return None
 
     def applied_to(self, study: Study) -> Study:
@@ -52,7 +50,7 @@ class DefaultCriterion:
         by = study.by
         if study.has_default_tuning:
             by = "late" if study.lacks_target_for(self._by) else self._by
-            if by == "speed" and not self.is_tuned:  # nothing is chosen, but older folders have this in their claims
+            if by == "speed" and not self.is_tuned:  # nothing is chosen, and the conditions of claims record this value
                 by = "final"
         return replace(study, by=by, stated=study.stated and self.applied_to(study.stated))
 
@@ -94,12 +92,3 @@ class DefaultCriterion:
         return [
             f"tuning for speed would change the settings of {named_or_counted(slowed)}; run {what} with tuning.by=speed"
         ]
-
-
-def _has_tuning(folder: Path) -> bool:
-    return any((folder / each).exists() for each in (TUNING, TUNING_FILE))
-
-
-def _default_in(record: StudyRecord) -> str:
-    """Return the default of a tuned folder. Releases before 0.7.0 recorded none, and always used ``final``."""
-    return record.default_by if record.default_by in CRITERIA else "final"

@@ -29,8 +29,6 @@ from typing import Any
 from fedsim.sweeps.forking.serving import fork_process, serve, socket_of, wait_for
 from fedsim.sweeps.forking.surroundings import Surroundings
 
-__all__: list[str] = []
-
 SERVER_ERRORS = (EOFError, OSError)
 """Raised by a request to a server that has exited."""
 

@@ -13,8 +13,6 @@ from typing import Any
 from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, open_dict
 
-__all__: list[str] = []
-
 
 @dataclass
 class LazyConfig:

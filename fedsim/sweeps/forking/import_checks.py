@@ -20,8 +20,6 @@ from fedsim.core.introspection import is_user_code, package_of
 from fedsim.core.process.settings import process_settings
 from fedsim.sweeps.forking.libraries import file_of
 
-__all__: list[str] = []
-
 
 def has_loaded(packages: Collection[str]) -> bool:
     """Return whether this process has imported any of these packages."""

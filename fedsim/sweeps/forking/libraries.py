@@ -21,8 +21,6 @@ from fedsim.core.introspection import is_user_code, modules_of, package_of
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.provenance.code.imported_files import file_name, imports_of
 
-__all__: list[str] = []
-
 
 def file_of(name: str) -> str:
     """Return the file of a loaded module; empty if it has none, or if this is not the name by which it was imported."""

@@ -23,8 +23,6 @@ from fedsim.sweeps.forking.libraries import libraries_of, modules_in
 from fedsim.sweeps.forking.processes import fork_server
 from fedsim.sweeps.forking.run_output import send_output
 
-__all__: list[str] = []
-
 LIBRARY_SERVER: ContextVar[LibraryServer | None] = ContextVar("library_server", default=None)
 """That of the present command; None outside :func:`sharing_libraries`."""
 

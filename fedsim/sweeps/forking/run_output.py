@@ -11,8 +11,6 @@ from typing import Any
 
 from typing_extensions import override
 
-__all__: list[str] = []
-
 
 def send(pipe: Connection | None, *message: Any) -> None:
     """Send a message to the launcher, if there is a pipe and the launcher has not exited."""

@@ -13,8 +13,6 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-__all__: list[str] = []
-
 _children: dict[int | None, BaseProcess] = {}
 """In a server, its processes whose exit status the launcher has not fetched yet."""
 

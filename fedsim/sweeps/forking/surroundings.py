@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from multiprocessing import spawn
 from typing import Any
 
-__all__: list[str] = []
-
 
 def changed_variables(before: Mapping[str, str]) -> dict[str, str | None]:
     """Return the environment variables that have other values than ``before``; None for those that were removed."""

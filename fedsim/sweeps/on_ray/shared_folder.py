@@ -19,8 +19,6 @@ from fedsim.core.files import is_held, lock_file
 from fedsim.runs.loading import MARKER
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
-__all__: list[str] = []
-
 SAVE_SECONDS = 30.0
 """How long a command that has failed waits for the checkpoints of its runs. A lost node may keep its locks."""
 

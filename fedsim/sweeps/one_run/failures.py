@@ -19,8 +19,6 @@ from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps.one_run.repeating import print_repetition
 from fedsim.sweeps.one_run.stops import Stop, stop_behind
 
-__all__: list[str] = []
-
 
 class Failure(NamedTuple):
     """The error of one run: its message, the frames that the terminal shows before it, and the whole traceback.

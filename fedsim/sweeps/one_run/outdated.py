@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from fedsim.core.errors import FedsimError
+from fedsim.core.release_keys import UNREADABLE_CHECKPOINTS
 from fedsim.data.summary import counted
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.runs.loading import MARKER
@@ -31,6 +32,11 @@ def readable_runs(paths: Iterable[Path]) -> dict[Path, Run]:
 def is_written(path: Path) -> bool:
     """Return whether a process is making the run in a folder, which must then stay where it is."""
     return not is_complete(path) and in_use(path)
+
+
+def cannot_resume(run: Run) -> bool:
+    """Return whether a run is stopped, and has a checkpoint that this release cannot read."""
+    return not run.finished and bool(run.manifest.get(UNREADABLE_CHECKPOINTS))
 
 
 def earlier_runs(home: Path, folder: str = "*", name: str = "*") -> list[Run]:

@@ -6,8 +6,6 @@ from pathlib import Path
 
 from fedsim.runs.loading import MARKER
 
-__all__: list[str] = []
-
 
 class FirstRun:
     """The run that a folder has before the first attempt, if any."""

@@ -18,8 +18,6 @@ from fedsim.runs.monitoring.progress import MINIMUM_NAME_WIDTH, shorten
 from fedsim.runs.results import _megabytes, format_seconds, main_metric, read_mapping
 from fedsim.runs.within_sites import far_lower_within_sites
 
-__all__: list[str] = []
-
 METRIC_WIDTH = 18
 
 

@@ -30,8 +30,6 @@ from fedsim.data.loading import LOADER, load_and_hash
 from fedsim.data.tables.folders import matches
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
-__all__: list[str] = []
-
 DATA_FOLDER: ContextVar[Path | None] = ContextVar("data_folder", default=None)
 """The temporary folder of the present command; None if it shares no data."""
 

@@ -11,8 +11,6 @@ from fedsim.core.files import DISK_FULL_ERRORS, shown
 from fedsim.core.shell import override
 from fedsim.runs.storage.resuming import ChangedError
 
-__all__: list[str] = []
-
 
 class Stop(NamedTuple):
     """Why a run is not complete, in a few words, and whether only a node with another processor can continue it."""

@@ -128,9 +128,8 @@ def test_a_loaded_study_has_its_failures_its_numbers_and_its_warnings() -> None:
     assert repr(make_report("study")) == repr(make_report(runs)) == repr(result)
 
 
-def test_an_edited_target_stays_marked_also_in_a_study_without_a_record() -> None:
+def test_an_edited_target_stays_marked() -> None:
     compare(target=6, claims=CLAIM)
-    Path("study", STUDY_RECORD).unlink()
     for report in (*(compare(target=12, claims=CLAIM).report for _ in range(2)), make_report("study")):
         assert report.claims[0].claim.changed == ["target"]
         assert "(from 6 to 12)" in report.verdict[-1]

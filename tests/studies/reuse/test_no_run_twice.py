@@ -410,5 +410,5 @@ def test_the_limits_hold_for_a_run_that_a_node_sends_back(fits, monkeypatch):
     if not fits:
         monkeypatch.setattr(final_states, "ALL_STATES", 1.5 * states()[0].stat().st_size)
     remote = ClusterRun(run.path.with_name("remote"), run.config, run.manifest["choices"])
-    remote.receive(Ended(files=read_files(run.path), name="remote"), Inputs())
+    remote.receive(Ended(files=read_files(run.path)), Inputs())
     assert (fedsim.load(remote.path).finished, bool(states(remote.path))) == (True, fits)

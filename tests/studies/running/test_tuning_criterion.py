@@ -47,7 +47,7 @@ def trained(tmp_path, monkeypatch):
 def of_earlier_release(out, default_by="final") -> StudyResult:
     result = fedsim.compare(STUDY, "tuning.by=final", out=out)
     record = json.loads(Path(out, STUDY_RECORD).read_text())
-    del record["stated_by"]
+    del record["stated_by"], record["format"]
     Path(out, STUDY_RECORD).write_text(json.dumps(record | {"default_by": default_by}))
     return result
 
