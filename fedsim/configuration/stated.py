@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, lru_cache
 from typing import Any
 
@@ -41,5 +41,5 @@ def _stated_in(section: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in section.items() if value != defaults.get(key, ...)}
 
 
-_defaults_of = lru_cache(maxsize=256)(all_defaults)
+_defaults_of: Callable[[Any], dict[str, Any]] = lru_cache(maxsize=256)(all_defaults)
 """Cached: a study reads the settings of all its runs at each step of its tuning."""
