@@ -16,7 +16,7 @@ from hydra.core.plugins import Plugins
 from hydra.core.utils import JobReturn, JobStatus
 from hydra.plugins.launcher import Launcher
 from hydra.types import HydraContext
-from omegaconf import DictConfig, open_dict
+from omegaconf import DictConfig, OmegaConf, open_dict
 from typing_extensions import override
 
 from fedsim.configuration.hydra_versions import plugin_choice
@@ -112,7 +112,9 @@ class OtherLauncher(Launcher):
                 continue
             if self.raises and self._task.in_command:
                 raise error.__cause__ or error
-            words = [*self._config.hydra.overrides.hydra, *overrides]
+            # Not resolved: the name of a folder may refer to the number of a job, which the sweep itself lacks.
+            of_hydra: Any = OmegaConf.to_container(self._config.hydra.overrides.hydra)
+            words = [*of_hydra, *overrides]
             report_failure(path, failure, words, pool)
             self._runner.outcomes[path.name] = Outcome(overrides, "failed", math.inf)
             results.append(_returned(JobStatus.COMPLETED, math.inf))
