@@ -84,9 +84,7 @@ def calibrate(run: Run) -> Calibration:
         for way in SERVER_KEYS:
             _fit_link(result, way, is_real=run.clock == "wall")
     else:
-        result.notes.append(
-            "bandwidths: only `fedsim superlink` of 0.3.0 or later times transfers; their time is part of the rest"
-        )
+        result.notes.append("bandwidths: only `fedsim superlink` times transfers; their time is part of the rest")
     _fit_compute(result, run, done)
     if idle := devices.index[devices["tasks"] == 0].tolist():
         devices.loc[idle] = devices.loc[idle].fillna(devices.median())
@@ -104,7 +102,7 @@ def _separate_terms(result: Calibration, run: Run) -> None:
     result.steps = times.assign(seconds_per_step=plain, **{MEASURED_RULE: rule_name(untimed(terms, times.columns))})
     if times.columns.empty and run.clock == "wall":
         result.notes.append(
-            "other local rules: their times are only known for a finished run of `fedsim deploy` of 0.4.0 or later, "
+            "other local rules: their times are only known for a finished run of `fedsim deploy`, "
             "and not for very large models; all steps take as long as those of this run"
         )
 
@@ -177,9 +175,7 @@ def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
             f"seconds_per_step of {named_clients(inseparable)}: includes fixed time, so it only holds for the same "
             "number of steps; tasks of different lengths, as FedCompass gives them, tell the two apart"
         )
-    if times_steps and "gradients_per_step" not in run.manifest:
-        result.notes.append("seconds_per_step: before 0.3.0 it included trial steps of a user's code; deploy again")
-    elif gradients_per_step(run) is None:
+    if gradients_per_step(run) is None:
         result.notes.append("seconds_per_step: is that of this local rule, whose steps may not be one gradient each")
     if is_dropin(run) and run.setting("flower.fraction_evaluate"):
         result.notes.append(

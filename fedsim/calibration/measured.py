@@ -58,7 +58,7 @@ def measured_tasks(run: Run) -> pd.DataFrame:
         tasks = events[[*_TIMES, *_COUNTS]].astype(float).astype(dict.fromkeys(_COUNTS, "int64"))
         spans = {"down": _TIMES[:2], "train": _TIMES[1:3], "up": _TIMES[3:]}
         for part, (begin, end) in spans.items():
-            name, between = f"{part}_seconds", tasks[end] - tasks[begin]  # runs before 0.3.0 lack these columns
+            name, between = f"{part}_seconds", tasks[end] - tasks[begin]
             tasks[name] = events[name].astype(float).fillna(between) if name in events else between
         if (tasks < 0).any(axis=None) or np.isinf(tasks).any(axis=None) or tasks["dispatched"].isna().any():
             raise ValueError("it has negative, infinite or missing numbers")

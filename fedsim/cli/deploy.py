@@ -87,8 +87,7 @@ def main(options: argparse.Namespace) -> int:
         SimulationError: if the run fails.
         Interrupted: after a signal, when all processes have been stopped.
     """
-    options = argparse.Namespace(**{"method": None, "trust": False, **vars(options)})  # callers before 0.6 lack them
-    if getattr(options, "renew", False):
+    if options.renew:
         _renew(options)
         return 0
     run, overrides = _run_and_overrides(options)

@@ -8,8 +8,7 @@ A *deployment* is a run on real machines. It consists of processes that exchange
     strategy                         one for each    trains one task
                                      client
 
-Superlink and supernode are programs of Flower. Server app and client app are code of fedsim. The entry points keep
-their paths, because the apps and nodes of earlier releases name them:
+Superlink and supernode are programs of Flower. Server app and client app are code of fedsim. Their entry points:
 
 - ``server_app`` starts a run, with the code in ``server/``;
 - ``client_app`` trains the tasks of one client, with the code in ``node/``; ``mods`` adds Flower's mods;
@@ -18,7 +17,6 @@ their paths, because the apps and nodes of earlier releases name them:
 ``launch/`` writes the files of a deployment and starts local processes. The rest is shared:
 
 - ``messages`` defines what the two apps send each other; ``checks/`` tests that a run and its nodes match;
-- ``newer_settings`` and ``node_versions`` are for nodes of older releases;
 - ``internals`` has all names of Flower that are not public.
 """
 

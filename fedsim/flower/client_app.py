@@ -26,6 +26,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
@@ -43,6 +44,7 @@ from fedsim.core.special_cases import NOT_STRICT
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
 from fedsim.flower.checks.node_code import code_hashes
+from fedsim.flower.checks.node_version import check_server_version
 from fedsim.flower.checks.site_checks import FINDINGS, findings_record, may_share
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.launch.app_files import use_named_code
@@ -52,10 +54,8 @@ from fedsim.flower.messages import (
     HELD_OUT,
     LOADER_KEY,
     LOSS,
-    MIRRORED,
     NOISE,
     NUMBERS,
-    ROUND,
     SAMPLES,
     ClientOffer,
     DeploymentConfig,
@@ -130,42 +130,44 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
     config = context.node_config
     client = check_int("partition-id", config.get("partition-id", offer.client))
     clients = check_int("num-partitions", config.get("num-partitions", offer.clients), minimum=1)
-    samples, parameters, seconds, step_times = 0, 0, 0.0, ConfigRecord()
-    version, noise, of_data = __version__, ConfigRecord(), {}
-    if client < offer.clients:  # otherwise the server rejects the node
-        learner = learner_for(context, client, content)
-        samples, parameters = int(learner.problem.samples[client]), learner.problem.layout.size
-        version, private = learner.version, next(iter(learner.jobs.values()))._private
-        if HELD_OUT in content:
-            of_data[HELD_OUT] = held_out_counts(learner.problem, client)
-        if has_local_data(context):
-            shares = may_share(not learner.sends_losses, config)
-            of_data[FINDINGS] = findings_record(learner.problem, bool(context.run_config.get(LOADER_KEY)), shares)
-        if samples and private is not None:
-            noise["value"] = private.noise_multiplier(client, samples)
-        if samples:
-            seconds = seconds_per_gradient(learner, client)
-            with suppress(Exception):  # the run does not need these rules, which a problem or a device may fail on
-                step_times.update(time_terms(learner, client))
     pause, next_steps = _pause_and_steps(config)
     description = NodeDescription(
         client=client,
         clients=clients,
-        samples=samples,
-        parameters=parameters,
-        seconds_per_gradient=seconds,
+        samples=0,
+        parameters=0,
+        seconds_per_gradient=0.0,
         pause=pause,
         next_steps=next_steps,
-        fedsim=version,
-        local_data=has_local_data(context),
+        fedsim=__version__,
     )
-    code = ConfigRecord({**code_hashes(DeploymentConfig.parse(context.run_config).config)})
-    records = {STEP_TIMES: step_times, NOISE: noise, CODE: code, NUMBERS: ConfigRecord(), **of_data}
-    return RecordDict({"description": description.pack(), **records})
+    if client >= offer.clients:  # the server rejects this node, and only needs its client and version
+        return RecordDict({"description": description.pack()})
+    check_server_version(content)
+    learner, reply = learner_for(context, client, content), RecordDict()
+    samples, private = int(learner.problem.samples[client]), next(iter(learner.jobs.values()))._private
+    description = replace(
+        description, samples=samples, parameters=learner.problem.layout.size, local_data=has_local_data(context)
+    )
+    if HELD_OUT in content:
+        reply[HELD_OUT] = held_out_counts(learner.problem, client)
+    if description.local_data:
+        shares = may_share(not learner.sends_losses, config)
+        reply[FINDINGS] = findings_record(learner.problem, bool(context.run_config.get(LOADER_KEY)), shares)
+    if samples and private is not None:
+        reply[NOISE] = ConfigRecord({"value": private.noise_multiplier(client, samples)})
+    if samples:
+        description = replace(description, seconds_per_gradient=seconds_per_gradient(learner, client))
+        with suppress(Exception):  # the run does not need these rules, which a problem or a device may fail on
+            reply[STEP_TIMES] = ConfigRecord({**time_terms(learner, client)})
+    reply[CODE] = ConfigRecord({**code_hashes(DeploymentConfig.parse(context.run_config).config)})
+    reply["description"] = description.pack()
+    return reply
 
 
 def _train_task(content: RecordDict, context: Context) -> RecordDict:
     """Train a task, and return the records of the reply to its ``train`` message."""
+    check_server_version(content)
     request = TaskRequest.unpack(content, "task")
     client = context.node_config.get("partition-id")
     if request.client < 0 or (client is not None and request.client != client):
@@ -174,21 +176,18 @@ def _train_task(content: RecordDict, context: Context) -> RecordDict:
     start, extra_tensors = _task_tensors(content, request, learner)
     is_strict = NOT_STRICT not in content.get(CASES, ())
     numbers = _task_numbers(content, learner.jobs[request.job])
-    round = content[ROUND].get("value") if ROUND in content else None  # an attack that needs it must fail, not get 0
     samples = int(learner.problem.samples[request.client])
     if SAMPLES in content and content[SAMPLES].get("value") != samples:
         return RecordDict({SAMPLES: ConfigRecord({"value": samples})})
     with store_for(request, context.state) as store:
         store.resolve(request.accepted, request.undecided, lambda name: is_mirrored(name, learner.jobs.values()))
         store.reconcile(request.state_changes)
-        return _train_with_state(
-            request, start, extra_tensors, learner, store, context.node_config, numbers, is_strict, round
-        )
+        return _train_with_state(request, start, extra_tensors, learner, store, context.node_config, numbers, is_strict)
 
 
 def _train_with_state(
     request: TaskRequest, start: Tensor, extra_tensors: dict[str, Tensor], learner: Learner, store: ClientStore,
-    node_config: Mapping[str, Any], numbers: Numbers, is_strict: bool, round: Any,
+    node_config: Mapping[str, Any], numbers: Numbers, is_strict: bool,
 ) -> RecordDict:  # fmt: skip
     """Train a checked task from the newest state in ``store``, and return the records of the reply."""
     rule = with_numbers(learner.jobs[request.job], numbers)
@@ -217,7 +216,7 @@ def _train_with_state(
         statistics = channel.take_statistics(payload)
         # A server that repeats a task must not get the same noise again, which it could subtract.
         channel.noise_source = Randomness(secrets.randbits(64))
-        encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start, untrained, round)
+        encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start, untrained, request.round)
         payload = channel.pack(encoded, statistics)
         store.put_feedback_vectors(channel.feedback_vectors[request.client])
     pause, next_steps = _pause_and_steps(node_config)
@@ -232,10 +231,9 @@ def _train_with_state(
         next_steps=next_steps,
         has_state=bool(result.state),
         reset_at=store.reset_at(),
+        has_mirrored_state=any(is_mirrored(name, learner.jobs.values()) for name in result.state),
     )
     reply = RecordDict({"report": report.pack(), "payload": pack_tensors(payload)})
-    if any(is_mirrored(name, learner.jobs.values()) for name in result.state):
-        reply[MIRRORED] = ConfigRecord()
     if result.special_cases:
         reply[CASES] = ConfigRecord(dict.fromkeys(result.special_cases, True))
     if result.loss is not None and learner.sends_losses:

@@ -114,7 +114,7 @@ def test_a_calibration_on_momentum_gives_the_plain_step_and_replaces_invalid_tim
         if "report" in reply.content:
             reply.content["report"]["seconds"] = 4 * 0.5
         elif (client := reply.content["description"]["client"]) == 0:
-            assert set(reply.content.pop("step_times")) == set(TERMS.values())  # as a node of an earlier release
+            assert set(reply.content.pop("step_times")) == set(TERMS.values())
         else:
             reply.content["step_times"] = ConfigRecord({"momentum_seconds": [0.1, -1.0][client - 1], "other": 1.0})
         return reply

@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 from support import manual
 from support.deployed import difference, simulated
 from support.grids import deployed, grid_of, killed, prepare_resume
-from support.old_nodes import use_releases
 from support.sites import away, failing, site_table, sites_grid
 
 import fedsim
@@ -174,14 +173,6 @@ def test_each_site_evaluates_the_mean_model_and_its_own(tmp_path):
             bias, weight = sorted(model.values(), key=torch.Tensor.dim)
             loss = torch.nn.functional.cross_entropy(x @ weight.T + bias, y)
             assert run.clients[column][site] == pytest.approx(loss.item(), abs=1e-5)
-
-
-@pytest.mark.xdist_group("older nodes")
-def test_an_older_node_trains_as_a_peer_and_evaluates_only_the_mean_model(tmp_path, caplog):
-    old = deployed(use_releases(with_test_files(tmp_path / "old"), "0.7.0", "0.8.0"))
-    assert difference(old.model, deployed(with_test_files(tmp_path / "new")).model) <= 1e-6
-    assert old.clients.own_loss.notna().tolist() == [False, False, True]
-    assert re.findall(r"client (\d) evaluates the mean model in place of its own", caplog.text) == ["0", "1"]
 
 
 def test_only_the_server_needs_the_file_of_the_graph(tmp_path):

@@ -140,7 +140,7 @@ def test_the_model_is_saved_while_the_run_goes_on(tmp_path, schedule):
     assert torch.equal(load_file(file)["x"], run.model["x"])
 
 
-def test_a_deployment_of_an_earlier_release_is_not_resumed_but_another_starts_from_its_model(tmp_path, capsys):
+def test_a_deployment_without_its_record_is_not_resumed_but_another_starts_from_its_model(tmp_path, capsys):
     grid = grid_of(tmp_path, "rounds=100", "local.steps=4", speeds=SPEEDS)
     grid.clock.later(9.0, lambda: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(Interrupted):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import logging
 import os
 import signal
@@ -24,7 +23,6 @@ import fedsim
 from fedsim.core.errors import Interrupted
 from fedsim.flower.simulated import App, FlowerApp
 from fedsim.pool.ray import RayPool
-from fedsim.runs.grouping.corrections import corrections_since
 from fedsim.strategies.fedavg import FedAvg as OurFedAvg
 
 
@@ -81,13 +79,6 @@ def test_queries_and_exchanges_of_keys_are_no_updates():
         register(lambda message, context: Message(RecordDict({"key": ConfigRecord({"key": b"k"})}), reply_to=message))
     run = flower(lambda grid: grid.send_and_receive([to(0, kind="query"), to(1, RecordDict())]), client)
     assert (run.summary["updates"], run.summary["outcomes"], run.summary["up_bytes"]) == (0, {"answered": 2}, 2)
-
-
-@pytest.mark.parametrize("evaluated", [0.0, 1.0])
-def test_earlier_runs_with_evaluations_are_marked(evaluated):
-    run = flower(starting(lambda: FedAvg(fraction_evaluate=evaluated), 1))
-    earlier = dataclasses.replace(run, manifest={**run.manifest, "fedsim": "0.4.0"})
-    assert any("counted as updates" in each.text for each in corrections_since(earlier)) == bool(evaluated)
 
 
 class OwnStart(FedAvg):

@@ -17,10 +17,9 @@ from flwr.cli.build import build_fab_from_disk
 from fedsim.cli.main import main
 from fedsim.core.errors import SimulationError
 from fedsim.core.repeats import shown_texts
-from fedsim.flower.launch.app_files import LISTED, NAMED_CODE
+from fedsim.flower.launch.app_files import NAMED_CODE
 from fedsim.flower.launch.local import LocalDeployment
 from fedsim.flower.messages import DeploymentConfig
-from fedsim.flower.server.restarts import read_start, record_launch
 from fedsim.flower.server_app import deploy
 from fedsim.runs.loading import DEPLOYMENT_FILE
 
@@ -70,15 +69,13 @@ def test_a_resume_sends_new_files_only_if_allowed(sent, flags, caplog):
     assert "b.py: deleted or excluded" in caplog.text
 
 
-def test_a_run_without_a_list_gets_one_and_no_signature_by_trust(sent, capsys):
+def test_a_longer_list_gets_no_signature_by_trust(sent, capsys):
     first, _ = sent(f"{DEPLOY} --app app")
-    launch = read_start(Path("out"), False)[0].launch
-    record_launch(Path("out"), {key: value for key, value in launch.items() if key != LISTED})
     file = Path("out", DEPLOYMENT_FILE)
     file.write_text(json.dumps(json.loads(file.read_text()) | {"signature": "of another user"}))
-    assert sent("resume out --trust") == (first, first)
     Path("app/new.py").touch()
-    assert sent("resume out --trust") == (first, set())
+    assert sent("resume out --trust --allow-changes") == ({*first, "new.py"}, {"new.py"})
+    assert sent("resume out --trust") == ({*first, "new.py"}, set())
     assert main(["resume", "out"]) == 2
     assert "was deployed by another user" in capsys.readouterr().err
 

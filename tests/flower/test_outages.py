@@ -94,20 +94,6 @@ def test_a_resumed_run_keeps_the_absences_of_its_sites(tmp_path):
     assert [each["absent_seconds"] for each in records] == pytest.approx([10, 30, 0], abs=0.5)
 
 
-def test_a_checkpoint_with_the_node_records_of_0_7_resumes(tmp_path, monkeypatch):
-    def as_in_0_7(node):
-        names = "id", "client", "next_steps", "accepted", "undecided", "state_changes", "with_state", "reset_at"
-        return {name: getattr(node, name) for name in names} | {"older_release": ""}
-
-    monkeypatch.setattr("fedsim.flower.server.node_pool.asdict", as_in_0_7)
-    grid = grid_of(tmp_path, "local.steps=2", speeds=(1, 1, 1), min_sites=3, outage_seconds=2.0)
-    away(grid, [1], 3, 8)
-    with pytest.raises(fedsim.SimulationError, match="saved"):
-        deployed(grid)
-    prepare_resume(grid)
-    assert deployed(grid).clients.applied.tolist() == [2, 2, 2]
-
-
 def test_a_resume_may_require_fewer_sites(tmp_path, monkeypatch, capsys):
     grid = sites_grid(tmp_path, "rounds=4", "local.steps=2", min_sites=3)
     grid.run_config = replace(DeploymentConfig.parse(grid.run_config), launch={"nodes": 3, "app": None}).run_config()

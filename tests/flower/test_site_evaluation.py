@@ -13,7 +13,6 @@ from fedsim.core.errors import Interrupted
 from fedsim.flower.messages import DESCRIBE, EVALUATE, HELD_OUT, TRAIN
 from fedsim.problems.supervised import Supervised
 from fedsim.report import make_report
-from fedsim.runs.grouping.corrections import corrections_since
 
 
 def with_test_parts(grid, sites=range(3)):
@@ -129,14 +128,14 @@ def test_personal_models_are_evaluated_at_their_nodes(tmp_path):
     assert runs[0].personal_loss[0] == pytest.approx(runs[1].loss[0]) != runs[0].loss[0]
 
 
-@pytest.mark.parametrize("fault", ["old node", "text", "negative count", "silence"])
+@pytest.mark.parametrize("fault", ["no held-out parts", "text", "negative count", "silence"])
 def test_a_site_without_a_valid_reply_has_no_number(tmp_path, caplog, fault):
     grid = sites_grid(tmp_path, "problem.client_test=0.3", ttl_seconds=20.0)
     grid.nodes[1001].silent = (EVALUATE,) if fault == "silence" else ()
 
     def tamper(asked, reply):
         kind = asked.metadata.message_type if asked.metadata.dst_node_id == 1001 else TRAIN
-        if kind == DESCRIBE and fault == "old node":
+        if kind == DESCRIBE and fault == "no held-out parts":
             del reply.content[HELD_OUT]
         if kind == EVALUATE:
             reply.content["metrics" if fault == "text" else HELD_OUT].update(accuracy="high", test=-1)
@@ -233,11 +232,3 @@ def test_errors_of_a_regression_have_the_unit_of_the_targets(tmp_path):
     run = deployed(grid)
     errors = [(run.predict(rows).prediction - rows.u).abs().mean() for rows in tests.values()]
     assert run.clients.mean_absolute_error.tolist() == pytest.approx(errors, rel=1e-5)
-
-
-@pytest.mark.parametrize("has_own_data", [True, False])
-def test_earlier_deployments_on_the_nodes_data_are_marked(tmp_path, has_own_data):
-    settings = {} if has_own_data else {"node_data": ""}
-    run = deployed(sites_grid(tmp_path, "strategy=scaffold", "client_eval_every=1", **settings))
-    run.manifest["fedsim"] = "0.5.0"
-    assert len(corrections_since(run)) == 2 * has_own_data

@@ -29,7 +29,6 @@ SHARE = "share-findings"
 """The setting by which a node sends its findings in a private run."""
 
 UNCHECKED = {
-    "older": "this needs fedsim 0.7 at the node",
     "loader": "they come from a loader or a reader of your own",
     "private": f"in a private run, findings stay in the node's output, unless its --node-config has {SHARE}=true",
 }
@@ -63,7 +62,7 @@ def without_values(error: ConfigError, path: str, encoding: Encoding, shares: bo
 
 def received_findings(description: RecordDict, encoding: Encoding) -> tuple[list[str], str]:
     """Return a line for each kind of finding in a node's description, and why its table is unchecked, if it is."""
-    record = description.config_records.get(FINDINGS, ConfigRecord({"unchecked": "older"}))
+    record = description.config_records.get(FINDINGS, ConfigRecord({"unchecked": ""}))
     if "unchecked" in record:
         return [], UNCHECKED.get(str(record["unchecked"]), "the node gives no known reason")
     known = ["", *_columns(encoding)]  # the first for findings about whole rows

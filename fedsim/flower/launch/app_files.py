@@ -35,7 +35,7 @@ NAMED_CODE = "fedsim_named_code"
 """The folder in an app with the modules that the configuration names, and that lie outside of ``--app``."""
 
 LISTED = "files"
-"""The key in a deployment's ``launch`` with the names of the files that were printed. Runs before 0.7 lack it."""
+"""The key in a deployment's ``launch`` with the names of the files that were printed."""
 
 _MARKERS = (MARKER, OUTPUT_LIST, "multirun.yaml", "home/config.toml", "pyvenv.cfg", "conda-meta")
 """What the folder of a run, a report or study, a sweep, a federation or a Python environment contains."""

@@ -22,7 +22,7 @@ from fedsim.runs.trust import has_signed_settings
 
 
 def read_federation(folder: Path, given: Mapping[str, Any], trust: bool) -> dict[str, Any]:
-    """Return the ``host``, ``port``, ``tls`` and ``clients`` of a federation. Before 0.6, two were not recorded.
+    """Return the ``host``, ``port``, ``tls`` and ``clients`` of a federation.
 
     Args:
         folder: the folder that ``fedsim deploy`` has written.
@@ -36,7 +36,7 @@ def read_federation(folder: Path, given: Mapping[str, Any], trust: bool) -> dict
     record = json.loads((folder / SERVER_COMMANDS).read_text())
     if not (trust or has_signed_settings({key: record[key] for key in ("superlink", "run")}, record)):
         raise ConfigError(
-            f"--folder={folder}: was written by another user, from another folder or before 0.6; give a new one, or "
+            f"--folder={folder}: was written by another user or from another folder; give a new one, or "
             "if you trust it, add --trust"
         )
     found = {key: record.get(key) for key in ("host", "clients")}

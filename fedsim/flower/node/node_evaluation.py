@@ -7,6 +7,7 @@ from flwr.app import ConfigRecord, Context, RecordDict
 
 from fedsim.client import TensorSpec
 from fedsim.core.randomness import seeded
+from fedsim.flower.checks.node_version import check_server_version
 from fedsim.flower.messages import HELD_OUT, PEER_MODEL, EvaluationRequest, MessageError, unpack_tensors
 from fedsim.flower.node.client_store import ClientStore, store_for
 from fedsim.flower.node.learner import learner_for
@@ -25,6 +26,7 @@ def held_out_counts(problem: Problem, client: int) -> ConfigRecord:
 
 def evaluate_model(content: RecordDict, context: Context) -> RecordDict:
     """Return the records of the reply to an ``evaluate`` message, with the names of the columns of ``clients``."""
+    check_server_version(content)
     request = EvaluationRequest.unpack(content, "evaluation")
     client = request.client
     if client < 0 or client != context.node_config.get("partition-id", client):

@@ -119,7 +119,7 @@ class ReplyFilter:
             try:
                 (run,) = state.get_run_info(run_ids=[run_id])
                 stated = int(json.loads(run.override_config["fedsim"])["launch"]["reply_bytes"])
-            except (LookupError, TypeError, ValueError):  # another app, or a run of an earlier release
+            except (LookupError, TypeError, ValueError):  # a run that fedsim deploy has not written
                 stated = 0
             self.needed_bytes[run_id] = with_headers(stated)
         return self.needed_bytes[run_id]

@@ -30,6 +30,7 @@ from fedsim.core.files import read_json, sync, write
 from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
 from fedsim.flower.server.deployment import Deployment
 from fedsim.flower.server.remote_tasks import keep_to_epsilon
+from fedsim.formats.deployments import upgrade_run_config
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
@@ -236,14 +237,15 @@ def read_start(path: Path, trust: bool) -> tuple[DeploymentConfig, Path]:
         trust: accept a deployment that this user has not started. Its configuration names code and programs to run.
 
     Raises:
-        ConfigError: if the record is damaged or not trusted, or if the folder is gone.
+        ConfigError: if the record is damaged, not trusted or too old, or if the folder is gone.
     """
+    damaged = ConfigError(f"{path / DEPLOYMENT_FILE}: is damaged; start a new deployment with initial=FILE")
     try:
         record = read_json(path / DEPLOYMENT_FILE)
         start, signature = json.loads(record["start"]), str(record["signature"])
-        config, folder = DeploymentConfig.parse(dict(start["run_config"])), Path(start["folder"])
+        folder = Path(start["folder"])
     except (OSError, ValueError, LookupError, TypeError):
-        raise ConfigError(f"{path / DEPLOYMENT_FILE}: is damaged; start a new deployment with initial=FILE") from None
+        raise damaged from None
     try:
         with contextlib.chdir(folder):  # signatures are made for a folder
             is_own = bool(signature) and hmac.compare_digest(sign(record["start"]).encode(), signature.encode())
@@ -251,4 +253,9 @@ def read_start(path: Path, trust: bool) -> tuple[DeploymentConfig, Path]:
         raise ConfigError(f"{path}: was started in {folder}, which this machine does not have") from None
     if not (is_own or trust):
         raise ConfigError(f"{path}: was deployed by another user; read {DEPLOYMENT_FILE} there, then add --trust")
-    return config, folder
+    try:
+        return DeploymentConfig.parse(upgrade_run_config(start["run_config"], path)), folder
+    except ConfigError:
+        raise
+    except (ValueError, LookupError, TypeError, AttributeError):
+        raise damaged from None

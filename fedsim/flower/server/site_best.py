@@ -23,22 +23,19 @@ class SiteBest(BestModel):
         self.compared: set[int] = set()
         """The sites of the best evaluation."""
         self._known: set[int] = set()
-        self._unnamed = 0
-        """After a checkpoint of release 0.6, the number of sites of the best evaluation."""
 
     @property
     def is_comparable(self) -> bool:
         """Whether the newest evaluation is of all sites that have evaluated so far."""
-        return not self.lacking and len(self._known) >= self._unnamed
+        return not self.lacking
 
     def expect(self, sites: set[int]) -> None:
         """Say which sites the next evaluation is of. The comparison begins again if they include a new one."""
         self._known |= sites
         self.lacking = self._known - sites
         if self.is_comparable and sites != self.compared:
-            if len(sites) != self._unnamed:
-                self.row, self.model, self.since = {}, None, 0
-            self.compared, self._unnamed = set(sites), 0
+            self.row, self.model, self.since = {}, None, 0
+            self.compared = set(sites)
 
     @override
     def offer(self, row: Mapping[str, float], model: Callable[[], Tensor | None]) -> None:
@@ -47,12 +44,9 @@ class SiteBest(BestModel):
 
     @override
     def snapshot(self) -> dict[str, Any]:
-        return super().snapshot() | {"sites": (self.lacking, self.compared, self._known, self._unnamed, self.since)}
+        return super().snapshot() | {"comparison": (self.lacking, self.compared, self._known, self.since)}
 
     @override
     def restore(self, snapshot: Mapping[str, Any]) -> None:
         super().restore(snapshot)
-        if "sites" in snapshot:
-            self.lacking, self.compared, self._known, self._unnamed, self.since = snapshot["sites"]
-        else:
-            self._unnamed = int(self.row.get("evaluated_sites", 0))
+        self.lacking, self.compared, self._known, self.since = snapshot["comparison"]

@@ -49,8 +49,6 @@ class _Query:
     counts: dict[str, NDArray[np.int64]] = field(default_factory=dict)
     """The columns ``test_samples`` and ``validation_samples``."""
     asked: set[int] = field(default_factory=set)
-    peers: set[int] = field(default_factory=set)
-    """The clients that also get a model of their own."""
     replied: set[int] = field(default_factory=set)
     row: int | None = None
     """Its row in ``metrics``, once that is written."""
@@ -95,13 +93,11 @@ class SiteEvaluation(Evaluation):
         if has_own_data and self.every and not self.is_wanted and isinstance(self.sim.problem, Supervised):
             self.sim.announce(NO_SITE_EVALUATES, "the server's test set")
         if self.is_wanted and not parts and (has_own_data or self.is_at_sites or not self.sim.problem.client_parts):
-            reason = (
-                "this needs fedsim 0.6 at its node and at the start of the run"
-                if parts is None
-                else "it has no held-out examples; give its data a test part, or set a larger problem.client_test, "
-                "which nodes do not apply to rows with data.group or data.time"
+            logger.warning(
+                "client %d is not evaluated: it has no held-out examples; give its data a test part, or set a larger "
+                "problem.client_test, which nodes do not apply to rows with data.group or data.time",
+                client,
             )
-            logger.warning("client %d is not evaluated: %s", client, reason)
 
     @override
     def evaluate_round(self, round: int) -> None:
@@ -160,7 +156,6 @@ class SiteEvaluation(Evaluation):
         if model.ndim != 1:
             model = sim.current
         of_peers = sim.strategy.own_models(sim) if isinstance(sim.strategy, Peers) else {}
-        self.query.peers = set(of_peers)
         for client in sorted(each for each in clients - self.query.asked if self._has_examples[each]):
             if message_id := sim.pool.send_evaluation(client, model, of_peers.get(client)):
                 self._open[message_id] = self.query, client, sim.pool.nodes[client].id
@@ -185,9 +180,6 @@ class SiteEvaluation(Evaluation):
                 self.sim.warn(f"client {client} has not evaluated the model: {error}", "lost evaluations")
                 continue
             query.replied.add(client)
-            if client in query.peers and not any(name.startswith("own_") for name in metrics):
-                text = f"client {client} evaluates the mean model in place of its own; upgrade its node to fedsim 0.10"
-                self.sim.announce(text, text)
             for name, value in metrics.items():
                 query.columns.setdefault(name, np.full(self.sim.clients, np.nan))[client] = value
             for part, count in counts.items():
@@ -269,4 +261,4 @@ class SiteEvaluation(Evaluation):
     @override
     def restore(self, snapshot: dict[str, Any]) -> None:
         super().restore(snapshot)
-        self.is_at_sites = snapshot.get("is_at_sites", False)
+        self.is_at_sites = snapshot["is_at_sites"]

@@ -58,11 +58,3 @@ class SiteSummary(Account):
             for site, count, seconds in zip(self.records, attendance.absences, attendance.absent_seconds, strict=True)
         )
         return {SITES: list(map(asdict, sites))} | ({"sites_of_best": sorted(best.compared)} if best.compared else {})
-
-    def load(self, sim: Simulation, records: list[dict[str, Any]] | None) -> None:
-        """Take the records of a checkpoint. Those before 0.7 have none, but their tasks can be counted."""
-        if records is not None:
-            self.records = [SiteRecord(**each) for each in records]
-            return
-        for row in sim.tasks.log.table().select(["client", "outcome"]).to_pylist():
-            self.records[row["client"]].updates += row["outcome"] == "applied"
