@@ -286,7 +286,7 @@ def _write_federation(options: argparse.Namespace, folder: Path, deployment: _De
     port = check_int("--port", PORT if options.port is None else options.port, minimum=1, maximum=65535)
     ports = range(NODE_PORT, NODE_PORT + deployment.clients)
     commands = write_deployment(
-        folder, host, port, ports, deployment.reply_bytes, deployment.run_config, None, options.tls, True
+        folder, host, port, ports, deployment.reply_bytes, deployment.run_config, encrypted=options.tls, durable=True
     )
     return instructions(commands, folder, deployment.out)
 
@@ -325,7 +325,7 @@ def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path
         with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
             folder, (port, *ports) = Path(temporary, "deployment"), free_ports(1 + launch["nodes"])
             commands = write_deployment(
-                folder, HOST, port, ports, launch["reply_bytes"], run_config, None, launch["tls"]
+                folder, HOST, port, ports, launch["reply_bytes"], run_config, encrypted=launch["tls"]
             )
             write_app(folder / "app", files)
             with LocalDeployment(folder, {STATE_VARIABLE: str(states)}) as deployment:

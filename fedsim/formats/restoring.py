@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from fedsim.client.numbers import is_admm
 from fedsim.communication.privacy import Accountant
+from fedsim.formats.deployments import upgrade_server_state
 from fedsim.problems.sharing import declared_last
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.links import Links
@@ -45,6 +46,7 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     tasks = state["tasks"]
     lacks_waiting, is_before_0_8 = "waiting_states" not in tasks, "special_cases" not in state
     accountant = _accountant_of_format_1(sim, state)
+    upgrade_server_state(state)
     _add_entries(sim, state)
     _rename_terms(sim.strategy, state["strategy"])
     if is_before_0_8:

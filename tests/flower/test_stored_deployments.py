@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.messages import CONFIG_KEY, TRAIN, DeploymentConfig
 from fedsim.flower.server.restarts import read_start
-from fedsim.runs.loading import DEPLOYMENT_FILE
+from fedsim.runs.loading import DEPLOYMENT_FILE, IDENTITY_FILE
 from fedsim.runs.trust import sign
 
 
@@ -79,6 +81,27 @@ def test_spent_privacy_still_counts(grids):
     later = sum(each.metadata.message_type == TRAIN and each.metadata.dst_node_id == 10 for each in grids[0].pushed)
     assert spent[0] + later > 8 > later  # a task that was at its node is sent again
     assert fedsim.load("private").guarantee.epsilon == epsilon(spent[0] + later, 0.5, 1e-5)
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_with_other_data_a_deployment_gives_up_its_model_and_its_spent_privacy(capsys, was_killed):
+    file = Path("private", IDENTITY_FILE)
+    identity = json.loads(file.read_text())
+    file.write_text(json.dumps(identity | {key: "0" * 64 for key in identity if key.endswith("data_sha256")}))
+    spent = 3
+    if was_killed:  # two rounds after its checkpoint
+        spent = 5
+        Path("private/summary.json").unlink()
+        Path("private/checkpoint/releases.json").write_text(json.dumps({"releases": 2 * spent, "costs": [spent] * 2}))
+    before = files()
+    assert main(["resume", "private", "--allow-changes", "--trust"]) == 2
+    assert before.items() <= files().items()
+    command = shlex.split(capsys.readouterr().err.rpartition("with: fedsim")[2])
+    assert main(command) == 0
+    grid = TestGrid(tomllib.loads(Path("deployment/run.toml").read_text()), Ticks())
+    for client in range(2):
+        grid.add(client + 10, 0.1, partition_id=client)
+    assert deployed(grid).summary["privacy"]["initial_epsilon"] == pytest.approx(epsilon(spent, 0.5, 1e-5))
 
 
 @pytest.mark.parametrize(

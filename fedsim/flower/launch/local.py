@@ -157,12 +157,12 @@ class LocalDeployment:
                 if not process.status and is_created() and _was_stopped(out, earlier_stops):
                     raise Interrupted("the run was stopped and saved", signal.SIGINT)
                 error = _error_of_run(process)
-                is_refused = resume and isinstance(error, ConfigError)  # the same command would be refused again
+                is_refused = resume and isinstance(error, ConfigError)  # then the run's files stay as they are
                 raise error
         finally:
-            if is_created():
+            if is_created() and not is_refused:
                 _copy_logs(self.logs, out / "logs")
-                if (out / DEPLOYMENT_FILE).exists() and not is_refused:
+                if (out / DEPLOYMENT_FILE).exists():
                     _print_line(f"to continue the run: {shlex.join(['fedsim', 'resume', str(out)])}")
 
     def launch(self, command: Command) -> Process:

@@ -16,7 +16,7 @@ import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -34,6 +34,7 @@ from fedsim.formats.deployments import upgrade_run_config
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
+from fedsim.runs.storage.giving_up import give_up
 from fedsim.runs.storage.recorder import Recorder
 from fedsim.runs.trust import sign
 from fedsim.simulation.engine import Simulation
@@ -149,6 +150,19 @@ class DeploymentRecorder(Recorder):
     def fail(self, sim: Simulation, error: BaseException) -> None:
         self._can_resume = False  # so that the model is written; the checkpoints stay
         super().fail(sim, error)
+
+
+def give_up_deployment(sim: Deployment, path: Path, config: Mapping[str, Any], reason: str) -> NoReturn:
+    """As :func:`~fedsim.runs.storage.giving_up.give_up`, with the privacy that was spent after the checkpoint."""
+
+    def count_recorded() -> None:
+        if sim.channel.accountant is not None:
+            _count_recorded_releases(sim.channel.accountant, path / RELEASES_FILE)
+        if sim.channel.example_accountant is not None:
+            _count_recorded_steps(sim.channel.example_accountant, path / RELEASES_FILE)
+
+    sim.after_restoring = count_recorded
+    give_up(sim, path, config, reason)
 
 
 def _count_recorded_releases(accountant: Accountant, path: Path) -> None:
