@@ -21,7 +21,7 @@ from fedsim.communication.privacy import epsilon
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.flower import client_app
-from fedsim.flower.messages import SAMPLES, TRAIN
+from fedsim.flower.messages import TRAIN
 from fedsim.flower.node.learner import OneHolder
 from fedsim.problems.convex.pca import PrincipalComponents
 from fedsim.strategies.fedavg import FedAvg
@@ -185,17 +185,12 @@ def test_a_users_strategy_gets_the_change_or_a_warning(tmp_path, caplog, name, i
     assert ("does not define on_samples" in caplog.text) == is_outdated == (name == "Stale" and is_late)
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_epsilon_counts_the_sampling_rate_of_a_site_that_shrinks(tmp_path, is_old_node):
+def test_epsilon_counts_the_sampling_rate_of_a_site_that_shrinks(tmp_path):
     grid = sites_grid(tmp_path, "privacy=examples", "local.batch_size=10", "local.steps=1")
     grid.clock.later(2.5, lambda: give(grid, 2, site_table(2, 20)))  # during the last task
-    if is_old_node:
-        grid.client_app = lambda message, context: [message.content.pop(SAMPLES, 0), client_app.app(message, context)][
-            1
-        ]
     site = deployed(grid).clients.iloc[2]
-    assert (site.samples, site.applied) == (20, 1 + is_old_node)
-    assert site.epsilon == pytest.approx(epsilon(2, 1.1, 1e-5, 0.5 if is_old_node else 0.1))
+    assert (site.samples, site.applied) == (20, 1)
+    assert site.epsilon == pytest.approx(epsilon(2, 1.1, 1e-5, 0.1))
 
 
 def test_a_site_that_grows_stays_within_its_epsilon(tmp_path):

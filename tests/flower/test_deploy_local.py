@@ -269,7 +269,7 @@ def test_a_killed_deployment_is_resumed_with_new_processes_and_keeps_its_logs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], folder: Path
 ) -> None:
     grid = grid_of(folder, "rounds=3")
-    launch = {"nodes": 2, "tls": False, "app": None, "reply_bytes": 1}
+    launch = {"nodes": 2, "tls": False, "app": None, "reply_bytes": 1, "files": []}
     grid.run_config = replace(DeploymentConfig.parse(grid.run_config), launch=launch).run_config()
     killed(grid, lambda deployment: deployment.version == 1)
     (folder / "out/logs").mkdir()
