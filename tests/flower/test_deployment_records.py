@@ -18,6 +18,7 @@ from support.grids import IMAGES, deployed, grid_of, prepare_resume
 from fedsim import report
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
+from fedsim.core import FORMAT
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError
 from fedsim.flower.messages import TRAIN, DeploymentConfig, DeploymentSettings, unpack_tensors
 from fedsim.runs import is_complete
@@ -214,13 +215,16 @@ def test_a_run_configuration_comes_back_as_it_was():
     assert (held.choices, held.loader, held.settings.ttl_seconds) == ({"strategy": "fedavg"}, "a.b:c", 9.0)
 
 
+EMPTY = {"format": FORMAT, "config": {}, "choices": {}}
+
+
 @pytest.mark.parametrize(
     ("given", "said"),
     [
         ({}, "^fedsim: must be in the run configuration"),
         ({"fedsim": "{"}, "^fedsim={: must be a JSON object"),
         ({"fedsim": "[]"}, "must be a JSON object"),
-        ({"fedsim": '{"config": {}, "choices": {}, "deployment": {"poll_seconds": 0}}'}, "^poll_seconds=0: must be"),
+        ({"fedsim": json.dumps({**EMPTY, "deployment": {"poll_seconds": 0}})}, "^poll_seconds=0: must be"),
         (
             {"fedsim": '{"config": {}, "choices": {}, "deployment": {}}', "loader": 3},
             "^loader=3: must be package.module:function",
