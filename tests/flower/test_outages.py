@@ -96,7 +96,9 @@ def test_a_resumed_run_keeps_the_absences_of_its_sites(tmp_path):
 
 def test_a_resume_may_require_fewer_sites(tmp_path, monkeypatch, capsys):
     grid = sites_grid(tmp_path, "rounds=4", "local.steps=2", min_sites=3)
-    grid.run_config = replace(DeploymentConfig.parse(grid.run_config), launch={"nodes": 3, "app": None}).run_config()
+    grid.run_config = replace(
+        DeploymentConfig.parse(grid.run_config), launch={"files": [], "nodes": 3, "app": None}
+    ).run_config()
     away(grid, [1], 4.5, 10**6)
     with pytest.raises(fedsim.SimulationError):
         deployed(grid)

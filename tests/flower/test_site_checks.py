@@ -87,7 +87,7 @@ def test_a_node_without_the_check_is_unchecked_and_no_node_writes_into_the_repor
     grid = grid_with(tmp_path, table_of(2), "rounds=1", "problem.client_test=0.2")
     grid.tamper = tamper
     assert make_report([deployed(grid)]).warnings == [
-        "group fedavg: the data of client 1 are unchecked: this needs fedsim 0.7 at the node"
+        "group fedavg: the data of client 1 are unchecked: the node gives no known reason"
     ]
 
 

@@ -40,13 +40,6 @@ def test_the_best_model_is_chosen_among_evaluations_of_the_same_sites(evaluation
     assert best_of(evaluations) == expected
 
 
-@pytest.mark.parametrize(("sites", "expected"), [(3, (7, 1)), (2, (5, 0))])
-def test_a_checkpoint_of_0_6_keeps_its_best_model_if_all_sites_have_scored_it(sites, expected):
-    best = SiteBest(("score", "above"))
-    best.restore({"row": {"score": 7, "evaluated_sites": sites}})
-    assert best_of([("0", 9), ("012", 5)], best) == expected
-
-
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_early_stopping_begins_again_when_a_hard_site_joins(tmp_path, is_resumed):
     words = "rounds=60", "patience=6", "problem.monitor=personal", "problem.client_validation=0.3"

@@ -33,7 +33,7 @@ def federation(folder, *words, seconds=900, **settings):
     """A grid whose last site needs so many seconds for a task."""
     words = "rounds=3", "local.steps=1", *words
     grid = grid_of(folder, *words, speeds=(60, 60, seconds), poll_seconds=50.0, **settings)
-    change(grid, launch={"folder": str(folder)})
+    change(grid, launch={"files": [], "folder": str(folder)})
     return grid
 
 
@@ -122,7 +122,7 @@ def test_a_restart_of_the_node_ends_the_wait(tmp_path):
 
 def test_an_expired_task_names_the_setting_which_a_resume_may_raise(tmp_path, monkeypatch, caplog):
     grid = federation(tmp_path, seconds=4000, min_sites=3)
-    change(grid, launch={"nodes": 3, "app": None})
+    change(grid, launch={"files": [], "nodes": 3, "app": None})
     with pytest.raises(fedsim.SimulationError, match="saved"):
         deployed(grid)
     assert "client 2 has lost task 2: no reply has arrived within deployment.ttl_seconds=3600;" in caplog.text
