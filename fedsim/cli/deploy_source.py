@@ -16,6 +16,7 @@ from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
+from fedsim.core.files import read_yaml
 from fedsim.flower.launch.app_files import named_files
 from fedsim.runs import Run, load, preset_values
 from fedsim.runs.grouping.stored_study import StoredStudy
@@ -45,7 +46,8 @@ def trusted_run(path: Path, method: str | None, trust: bool) -> Run:
         raise ConfigError(str(error)) from None
     if not (isinstance(choices := run.manifest.get("choices"), dict) and choices):
         raise ConfigError(f"{path}: was built from Python objects; give its settings as key=value, as for fedsim run")
-    if not (trust or is_trusted(path) or has_signed_settings(run.config, run.manifest)):
+    signed = read_yaml(path / "config.yaml")  # as stored, whereas `run.config` is in today's form
+    if not (trust or is_trusted(path) or has_signed_settings(signed, run.manifest)):
         reject_foreign_code(path, run.config)
     return run
 

@@ -55,8 +55,6 @@ def check_numbers(rule: LocalSGD, numbers: Numbers) -> None:
     ours.__post_init__(other)
 
 
-
-
 def is_admm(rule: LocalSGD) -> bool:
     """Return whether a rule derives from that of the included FedADMM, which fedsim does not import."""
     return any(dotted_name(base) == "fedsim.strategies.fedadmm.AugmentedSGD" for base in type(rule).__mro__)

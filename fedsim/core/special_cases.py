@@ -17,7 +17,6 @@ UNSCHEDULED_WARNING = (
 )
 
 
-
 NOT_DETERMINISTIC = "not_deterministic"
 """A GPU has run an operation without a deterministic implementation."""
 

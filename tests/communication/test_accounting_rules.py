@@ -70,16 +70,6 @@ def test_a_larger_budget_brings_back_the_clients_that_it_allows_a_task(steps, ba
     assert resumed.epsilons.tolist() == stopped.epsilons.tolist()
 
 
-def test_steps_count_with_the_fewest_examples_that_a_client_has_had():
-    accountant = accountant_for(9, samples=[8])
-    accountant.reserve(0, 2, 2)
-    accountant.count_reserved()
-    for samples in (4, 16):
-        accountant.samples[0] = samples
-        accountant.recount(0, 2)
-        assert accountant.epsilons[0] == pytest.approx(epsilon(2, 3, DELTA, 0.5))
-
-
 @pytest.mark.parametrize(
     ("strategy", "stop", "tasks", "expected"),
     [

@@ -69,5 +69,3 @@ def moved(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 def test_redirects_lead_from_removed_pages_to_existing_ones(moved: dict[str, str]) -> None:
     assert [old for old in moved if (ROOT / "docs" / old).exists()] == []
     assert [new for new in moved.values() if not (ROOT / "docs" / new).is_file()] == []
-
-

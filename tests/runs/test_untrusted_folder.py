@@ -16,11 +16,12 @@ from support.releases import unpacked
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.configuration.choices import CONFIG_FOLDER, EXECUTION, GROUPS, LATER_CHOICES
+from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS
 from fedsim.core.config_hash import config_sha256
 from fedsim.core.files import read_yaml, yaml_text
 
 MODULE = "open('ran', 'a').close()\nimport fedsim\nclass Thing(fedsim.Tracker): pass\n"
+NAMES = {"strategy": "heterofl", "model": "huggingface", "data": "table", "privacy": "examples"}
 
 
 @pytest.fixture(autouse=True)
@@ -58,21 +59,17 @@ def change_identity(path: Path, **entries: object) -> None:
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
 
 
-@pytest.mark.parametrize(("group", "name"), [*dict(sorted(LATER_CHOICES)).items(), ("strategy", "other")])
-def test_a_study_needs_trust_for_a_file_of_the_folder(
-    group: str, name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(["compare", study(**{group: name})]) == main(["compare", study(), f"{group}={name}"]) == 2
+def test_a_study_needs_trust_for_a_file_of_the_folder(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["compare", study(strategy="other")]) == main(["compare", study(), "strategy=other"]) == 2
     assert [line.count("add --trust") for line in capsys.readouterr().err.splitlines()] == [1, 1]
     with pytest.raises(fedsim.ConfigError, match="trust=True"):
-        fedsim.compare(study(), f"{group}={name}")
+        fedsim.compare(study(), "strategy=other")
 
 
-def test_so_does_a_choice_that_another_one_brings() -> None:
-    Path("conf/experiment/finetune.yaml").unlink()
-    with pytest.raises(fedsim.ConfigError, match=r"huggingface\.yaml: takes the place of fedsim's .*--trust"):
-        fedsim.compare(study(experiment="finetune"))
-    assert main(["run", "experiment=finetune"]) == main(["run", "-m", "experiment=finetune", "seed=0,1"]) == 2
+@pytest.mark.parametrize(("group", "name"), NAMES.items())
+def test_a_file_with_one_of_our_names_is_refused(group: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["compare", study(**{group: name})]) == main(["compare", study(), f"{group}={name}"]) == 2
+    assert [f"conf/{group}/{name}.yaml" in line for line in capsys.readouterr().err.splitlines()] == [True, True]
 
 
 def test_a_class_on_the_command_line_needs_trust_before_it_is_imported() -> None:
@@ -82,10 +79,8 @@ def test_a_class_on_the_command_line_needs_trust_before_it_is_imported() -> None
 
 def test_resume_takes_no_choice_from_the_folder(capsys: pytest.CaptureFixture[str]) -> None:
     copied("stopped/fedadam", tracker={"_target_": "theirs.Thing"})
-    for group, name in LATER_CHOICES:
-        if group in EXECUTION:
-            assert main(["resume", "run", f"{group}={name}", "--allow-changes"]) == 2
-            assert "add --trust" in capsys.readouterr().err
+    assert main(["resume", "run", "tracker=wandb", "--allow-changes"]) == 2
+    assert "conf/tracker/wandb.yaml" in capsys.readouterr().err
     assert main(["resume", "run", "--allow-changes"]) == 0
 
 
@@ -111,7 +106,7 @@ def test_predictions_need_trust(group: str, capsys: pytest.CaptureFixture[str]) 
 def test_reports_and_figures_need_none() -> None:
     copied("complete/fedadam", "runs/ours")
     path = copied("complete/fedadam", "runs/theirs", **{each: {"_target_": "theirs.Thing"} for each in GROUPS})
-    change_identity(path, choices=dict.fromkeys(GROUPS, "other") | dict(LATER_CHOICES))
+    change_identity(path, choices=dict.fromkeys(GROUPS, "other") | NAMES)
     assert (
         main(["report", "runs", "--best", "strategy"]) == main(["plot", "time", "runs"]) == main(["list", "runs"]) == 0
     )

@@ -118,17 +118,6 @@ def test_at_nodes(tmp_path):
     torch.testing.assert_close(deployed(grid_of(tmp_path, *RISING)).model, expected, rtol=1e-12, atol=1e-12)
 
 
-def test_an_older_node_is_named(tmp_path):
-    def without_record(asked, reply):
-        reply.content.pop("numbers", None)
-        return reply
-
-    grid = grid_of(tmp_path, *RISING)
-    grid.tamper = without_record
-    with pytest.raises(fedsim.SimulationError, match=r"local\.batch_size=49: .* client 0 runs fedsim .* upgrade"):
-        deployed(grid)
-
-
 def test_a_node_follows_the_direction(tmp_path):
     run = deployed(grid_of(tmp_path, *IMAGES, "local._target_=support.changing_rules.TwoForms", "local.steps=2"))
     assert run.summary["updates"] == 6

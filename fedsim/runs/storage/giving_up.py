@@ -16,6 +16,7 @@ from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import open_plain, shown, write, yaml_text
 from fedsim.core.log import PART_NAME, parquet_bytes
+from fedsim.core.release_keys import FALSE_EPSILON
 from fedsim.core.shell import override
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import load_continuable
@@ -90,8 +91,10 @@ def _write_folder(folder: Path, sim: Simulation, stopped: Run, config: Mapping[s
     assert stopped.path is not None
     (folder / IDENTITY_FILE).parent.mkdir(parents=True, exist_ok=True)
     write(folder / GIVEN_UP, [_origin(stopped.path)])
-    # The stored summary may be later than the checkpoint. It counts all privacy that is spent.
-    summary = summarise(sim) | {key: stopped.summary[key] for key in ("privacy", "releases") if key in stopped.summary}
+    summary = summarise(sim)
+    # The stored summary may be later than the checkpoint. A deployment has counted even later releases by itself.
+    if stopped.clock != "wall" or FALSE_EPSILON in stopped.summary:
+        summary |= {key: stopped.summary[key] for key in ("privacy", "releases") if key in stopped.summary}
     if "holders_sha256" in summary.get("privacy", ()):  # the examples may now have other clients
         summary["privacy"] = {**summary["privacy"], "holders_sha256": None}
     identity = {**stopped.manifest, "format": FORMAT, "config_sha256": config_sha256(config)}
