@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 import torch
 from support import hashes, interrupted
-from support.bypassing import as_of_release
 from support.graphs import matrix, simulate
 
 import fedsim
@@ -12,7 +11,6 @@ from fedsim.communication.compression import TopK
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.devices.availability import Markov
 from fedsim.devices.network import ConstantNetwork
-from fedsim.runs.grouping.corrections import corrections_since
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.topology import Ring
 
@@ -231,13 +229,6 @@ def test_compressed_gossip_needs_all_earlier_messages_of_an_edge(matrices, is_co
     else:
         with pytest.raises(ConfigError, match="whose earlier differences it has missed"):
             resumed()
-
-
-@pytest.mark.parametrize("matrices", [(W, W), (PAIRS, W)])
-def test_reports_can_tell_such_runs_of_earlier_releases(matrices, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.simulation.links.check_edges", lambda *args: None)
-    done = simulate(Scheduled(*matrices), 4, 2, compression=TopK(), out=tmp_path / "run")
-    assert len(corrections_since(as_of_release(done.path, "0.8.0"))) == (matrices[0] is PAIRS)
 
 
 def test_compressed_steps_at_the_same_time_get_a_warning(caplog):

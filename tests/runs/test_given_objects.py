@@ -19,7 +19,6 @@ from torch.optim.lr_scheduler import ExponentialLR
 
 import fedsim
 from fedsim.formats.given import todays_changes
-from fedsim.runs.provenance.identity import settings_of
 from fedsim.runs.storage import given_objects
 from fedsim.strategies.fedavg import FedAvg
 
@@ -262,8 +261,11 @@ class WithGraph(FedAvg):
 
 @pytest.mark.filterwarnings("ignore:Sparse")
 def test_a_sparse_argument_is_recorded_by_its_entries():
+    def recorded(graph):
+        run = fedsim.simulate(WithGraph(graph), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
+        return run.config["strategy"]["graph"]["sha256"]
+
     eye = torch.eye(3)
-    graphs = [each.to_sparse() for each in (eye, 2 * eye, eye.flip(0), torch.eye(3, 4))]
-    assert len({settings_of(WithGraph(each))["graph"]["sha256"] for each in graphs}) == 4
-    run = fedsim.simulate(WithGraph(eye.to_sparse_csr()), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
-    assert run.config["strategy"]["graph"] == settings_of(WithGraph(graphs[0]))["graph"]
+    hashes = [recorded(each.to_sparse()) for each in (eye, 2 * eye, eye.flip(0), torch.eye(3, 4))]
+    assert len(set(hashes)) == 4
+    assert recorded(eye.to_sparse_csr()) == hashes[0]

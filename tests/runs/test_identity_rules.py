@@ -17,7 +17,7 @@ from fedsim.core.snapshot import Snapshot, keeping
 from fedsim.data.partitions import PartitionFile
 from fedsim.runs import Run
 from fedsim.runs.provenance import identity
-from fedsim.runs.provenance.changes import changed_setting
+from fedsim.runs.provenance.changes import changes
 from fedsim.runs.provenance.code import hashes
 from fedsim.runs.provenance.code.imported_files import file_name, file_named, files_of_module, imported_files
 from fedsim.runs.provenance.ingredients import Difference, Ingredients
@@ -188,7 +188,7 @@ def test_an_edited_configuration_is_noticed_unless_its_new_hash_was_announced():
     manifest = {"config_sha256": identity.config_sha256(written)}
     assert identity.stored_sha256(Run(None, edited, manifest)) == manifest["config_sha256"]
     now = {"config_sha256": identity.config_sha256(edited)}
-    assert changed_setting(Run(None, edited, manifest), edited, now) == "its config.yaml was edited"
+    assert changes(Run(None, edited, manifest), edited, now).settings == ["its config.yaml was edited"]
     manifest[identity.NEXT_CONFIG] = now["config_sha256"]
     assert identity.stored_sha256(Run(None, edited, manifest)) == now["config_sha256"]
 

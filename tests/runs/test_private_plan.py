@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
-from support import StoppedError
 from support.every_strategy import NAMES, run
 from support.small_runs import small
-from support.written_runs import write_run
 
 import fedsim
 from fedsim import ConfigError, ExampleNoise, LocalSGD, Round, Stop
 from fedsim.devices import Edges, Faults
 from fedsim.devices.availability import Markov
 from fedsim.devices.compute import ConstantCompute
-from fedsim.runs.grouping.corrections import correction_warnings
-from fedsim.runs.preparation.example_privacy import prepare_examples
 from fedsim.strategies.afa import AfaCd
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -110,27 +104,3 @@ def test_every_strategy_makes_its_rounds_and_spends_its_epsilon_or_warns(name, t
         return
     assert done.summary["stopped"] == "rounds"
     assert 2.99 < done.guarantee.epsilon <= 3 or "the noise suits its longest tasks" in caplog.text
-
-
-def test_reports_name_the_runs_of_0_3_with_a_wrong_plan():
-    def is_named(done):
-        runs = [replace(done, manifest={**done.manifest, "fedsim": each}) for each in ("0.3.0", "0.4.0")]
-        return any("other tasks" in line for line in correction_warnings({"A": runs}))
-
-    assert is_named(private(HierFAVG(RULE), 1))
-    assert is_named(private(FedAvg(RULE, round=Round(over_selection=1.1)), 1))
-    assert not is_named(private(FedAvg(RULE), 1))
-
-
-@pytest.mark.parametrize(("release", "tasks"), [("0.3.0", 7), ("0.4.0", 8)])
-def test_a_stopped_run_of_0_3_keeps_its_plan(release, tasks, tmp_path):
-    """A round asks ``ceil(1.1 * 3)`` of the four clients, and that release has not rounded up."""
-
-    def plan(sim):
-        prepare_examples(sim, ExampleNoise(epsilon=3), write_run(tmp_path, manifest={"fedsim": release}))
-        assert sim.channel.example_accountant.private.tasks == tasks
-        raise StoppedError
-
-    strategy = FedAvg(RULE, round=Round(over_selection=1.1))
-    with pytest.raises(StoppedError):
-        fedsim.simulate(strategy, small(), stop=Stop(rounds=8), clients=4, cohort=3, eval_every=0, observer=plan)

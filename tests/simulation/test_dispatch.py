@@ -13,7 +13,6 @@ from support import Hooks, apply, simulate
 import fedsim
 from fedsim import ConfigError, LocalSGD, Stop
 from fedsim.core.errors import SimulationError
-from fedsim.core.special_cases import LOWERED_STEPS
 from fedsim.simulation import starting
 
 
@@ -125,13 +124,11 @@ def test_requested_steps_are_not_confused_also_when_their_cache_is_full(monkeypa
 
 @pytest.mark.parametrize("made", [2, 3])
 @pytest.mark.parametrize("is_declared", [False, True])
-@pytest.mark.parametrize("has_own_step", [False, True])
-def test_lowered_steps_are_logged_and_marked_unless_all_releases_have_followed_them(made, is_declared, has_own_step):
-    attributes = {"trains_at_dispatch": is_declared} | ({"one_step": lambda *_: None} if has_own_step else {})
+def test_lowered_steps_are_logged(made, is_declared):
+    attributes = {"trains_at_dispatch": is_declared}
     strategy, warnings = Hooks(type("Own", (LocalSGD,), attributes)(batch_size=4)), []
-    sim = SimpleNamespace(strategy=strategy, samples=np.array([1, 40]), special_cases=set())
+    sim = SimpleNamespace(strategy=strategy, samples=np.array([1, 40]))
     sim.announce = lambda text, topic: warnings.append(text)
     task = SimpleNamespace(arguments=SimpleNamespace(job="train"), client=1, steps=3)
     starting.log_made_steps(sim, task, made)
     assert (task.steps, task.samples, len(warnings)) == (made, 4 * made, made < 3 and not is_declared)
-    assert sim.special_cases == ({LOWERED_STEPS} if made < 3 and not (is_declared and has_own_step) else set())
