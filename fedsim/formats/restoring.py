@@ -10,10 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 from typing_extensions import override
 
 from fedsim.client.numbers import is_admm
 from fedsim.communication.privacy import Accountant
+from fedsim.core.special_cases import LARGER_ROUND
 from fedsim.formats.deployments import upgrade_server_state
 from fedsim.problems.sharing import declared_last
 from fedsim.simulation.engine import Simulation
@@ -22,6 +24,7 @@ from fedsim.simulation.privacy_accounts import exceeds_budget
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import Status
 from fedsim.strategy import ClientTerms, Peers, Strategy
+from fedsim.strategy.synchronous import StartedRound
 
 _TERMS = {
     "_FedADMM__terms": "terms_of_theta",
@@ -73,11 +76,23 @@ def _add_entries(sim: Simulation, state: dict[str, Any]) -> None:
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
     _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
+    if "own_rounds" in new and "own_rounds" not in state and state["stopped"] == "rounds":
+        state["own_rounds"] = {"unchecked": _last_round(sim, state)}
 
 
 def _add(part: dict[str, Any], **entries: Any) -> None:
     for name, value in entries.items():
         part.setdefault(name, value)
+
+
+def _last_round(sim: Simulation, state: dict[str, Any]) -> StartedRound:
+    """Return the round that began when the run ended. An extended run must check it against its plan for privacy."""
+    saved = state["strategy"]
+    clients = np.array([task.client for task in state["tasks"]["busy"] if task.id in saved["_awaited"]], dtype=np.int64)
+    drawn = clients
+    if LARGER_ROUND in state["special_cases"]:  # the draw is not stored
+        drawn = clients[: sim.cohort]
+    return StartedRound(drawn, clients, saved["_needed_updates"])
 
 
 def _declared_head(sim: Simulation) -> list[str]:

@@ -75,10 +75,10 @@ class ByLoss(Selection):
 
 
 def as_of_release(folder, release):
-    """Return a stored run after naming another release in its files."""
+    """Return a stored run after naming a release of format 2 in its files."""
     for file in folder.glob("*.json"):
         if "fedsim" in (content := json.loads(file.read_text())):
-            file.write_text(json.dumps(content | {"fedsim": release}))
+            file.write_text(json.dumps(content | {"fedsim": release, "format": 2}))
     return fedsim.load(folder)
 
 
