@@ -14,6 +14,8 @@ from support.written_runs import write_run
 from fedsim import ConfigError, ExampleNoise, GaussianNoise, LocalSGD, Stop
 from fedsim.communication.example_privacy import ExampleAccountant, PrivateSteps
 from fedsim.communication.privacy import Accountant, Inherited, Releases, epsilon
+from fedsim.formats.epsilons import with_true_privacy
+from fedsim.runs import Run
 from fedsim.runs.guarantee import TOO_SMALL, Guarantee, guarantee_of
 from fedsim.runs.preparation.noise_level import choose_noise
 from fedsim.runs.preparation.private_plan import private_jobs
@@ -134,13 +136,14 @@ def test_a_guarantee_is_stated_and_read_again_with_all_its_terms(fields, text):
     assert guarantee.describe() == f"epsilon {text}"
     entry = json.loads(json.dumps(guarantee.as_json(), allow_nan=False))
     assert ("earlier_runs" in entry) == ("earlier_runs" in fields)
-    assert guarantee_of({}, {"privacy": entry}) == guarantee
+    assert guarantee_of({"privacy": entry}) == guarantee
 
 
 def test_a_summary_without_releases_has_not_counted_its_initial_model():
     def gaps(neighbours, **summary):
         entry = replace(PLAIN, neighbours=neighbours, not_covered=("a",)).as_json()
-        return guarantee_of({"initial": "model.safetensors"}, {"privacy": entry, **summary}).not_covered
+        run = Run(None, {"initial": "model.safetensors"}, {"fedsim": "0.2.0"})
+        return guarantee_of(with_true_privacy({"privacy": entry, **summary}, run)).not_covered
 
     assert gaps("replace") == ("a", "the initial model")
     assert gaps("replace", releases={}) == gaps("example") == ("a",)

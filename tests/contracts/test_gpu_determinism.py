@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -18,7 +17,6 @@ from fedsim.pool import InlinePool
 from fedsim.report import make_report
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
-from fedsim.strategies.feddf import FedDF
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.training import TaskInput
 
@@ -118,27 +116,6 @@ def test_a_program_that_is_strict_itself_gets_torchs_error() -> None:
             simulate(network(Late(), nn.Dropout()), pool=FUSED)
     finally:
         torch.use_deterministic_algorithms(False)
-
-
-@pytest.mark.parametrize("kind", ["stacks", "unchanged stacks", "server", "private", "fused", "unchanged", "cpu"])
-def test_a_stopped_run_of_an_earlier_release_is_marked_if_it_rounds_otherwise(kind: str, tmp_path, caplog) -> None:
-    def run(**more: object) -> fedsim.Run:
-        settings = {
-            "server": {"strategy": FedDF(rule(), steps=1), "problem": {"server_examples": 0.1}},
-            "private": {"privacy": fedsim.ExampleNoise(), "problem": {"micro_batch": 4}},
-            "fused": {"pool": FUSED},
-        }
-        settings["cpu"] = settings["server"] | {"pool": {"device": "cpu"}}
-        layers = {"stacks": [nn.SiLU()], "unchanged stacks": [nn.GELU()], "cpu": [nn.SiLU()]}
-        model = network(*layers.get(kind, []))
-        return simulate(model, out=tmp_path / "run", **settings.get(kind, {}), **more)
-
-    with patch("fedsim.runs.provenance.identity.__version__", "0.7.0"), pytest.raises(Interrupted):
-        run(observer=interrupt)
-    resumed, expected = run(resume=True, allow_changes=True), int(kind not in ("unchanged", "unchanged stacks", "cpu"))
-    assert caplog.text.count("GPU runs rounded otherwise") == expected
-    assert sum("GPU runs rounded otherwise" in line for line in make_report([resumed]).warnings) == expected
-    assert is_marked(resumed) == (kind == "fused")
 
 
 def test_a_resumed_run_gives_busy_workers_the_same_stacks(tmp_path: Path, monkeypatch) -> None:

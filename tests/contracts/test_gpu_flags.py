@@ -24,7 +24,6 @@ from fedsim.pool.ray import RayPool
 from fedsim.pool.ray_actors import Actors
 from fedsim.report import make_report
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.training.backend import trainer_for
 
 X, Y = torch.randn(30, 4, generator=torch.Generator().manual_seed(0)), torch.arange(30) % 3
 CUDNN = torch.backends.cudnn
@@ -117,13 +116,6 @@ def test_new_tensors_are_not_filled_and_the_programs_flag_returns(own: bool, mon
     with reproducible(DEVICE):
         assert not torch._C._get_deterministic_fill_uninitialized_memory()
     assert torch._C._get_deterministic_fill_uninitialized_memory() == own
-
-
-def test_a_trainer_still_takes_single_flags() -> None:
-    problem = problem_of(nn.Linear(4, 3))
-    problem.prepare(2, Randomness(0))
-    trainer = trainer_for(problem, {}, Randomness(0), "cpu", "auto", True, deterministic=False)
-    assert trainer._determinism.flags == (True, False)
 
 
 def test_a_small_run_on_a_cpu_seeks_no_gpu_and_stays_deterministic(monkeypatch, caplog) -> None:

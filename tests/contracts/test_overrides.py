@@ -254,7 +254,6 @@ NO_HOOKS = {
     "untrained_payload",  # only called with privacy, compression or attacks
     "planned_work",  # only called if time follows from FLOPs
     "wrapping",
-    "refuse_own",  # the old name of require_zero
     "replace",
     "narrowed",
     "require_zero",

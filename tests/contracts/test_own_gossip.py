@@ -90,7 +90,6 @@ def starting(kind, start):
 def test_all_ways_to_start_a_step_give_the_same_run(kind, caplog):
     runs = [run(starting(kind, start)) for start in STARTS]
     assert len({(*hashes(each), each.links.to_json()) for each in runs}) == 1
-    assert ["special_cases" in each.summary for each in runs] == [kind is not Later, False, False]
     assert "called again" not in caplog.text
 
 

@@ -132,10 +132,11 @@ def test_an_old_checkpoint_resumes_only_with_the_same_head(
             if not more.get("resume"):
                 patch.setattr(head, "_head", lambda module, examples: find(module, None))
                 patch.setattr(Simulation, "snapshot", without_names)
-            return simulate(order, **more)
+                patch.setattr("fedsim.runs.provenance.identity.__version__", "0.1.0")
+            return simulate(order, allow_changes="resume" in more, **more)
 
     if order[-1] == "out":
         assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 1)) == hashes(simulate(order))
     else:
-        with pytest.raises(fedsim.FedsimError, match=r"kept body\.bias, body\.weight, .* out\.weight; .*overwrite"):
+        with pytest.raises(fedsim.FedsimError, match=r"kept body\.bias, body\.weight, .* out\.weight; .*another out"):
             interrupted(run, tmp_path, lambda sim: sim.round == 1)

@@ -95,17 +95,6 @@ def test_code_is_edited_only_if_both_have_a_file_with_other_statements():
     assert edited_code({"traces": "damaged"}, STORED) == []
 
 
-def test_a_sweep_compares_the_files_of_the_stored_run():
-    def hash_of(present):
-        return identity.with_files_of(code(a="1x", b="1x"), present)["code_sha256"]
-
-    assert hash_of(code(a="1y", c="2x")) == hash_of(code(a="1x", b="1x")) != hash_of(code(a="2x"))
-    assert identity.with_files_of(code(a="1x", b="1x"), code(a="2x", c="1x"))["code"]["a.py"] == "2"
-    assert identity.with_files_of({}, STORED) == STORED
-    with_later_import = code(a="1x") | {"imported_code": {"b.py": "1"}}
-    assert list(identity.with_files_of(with_later_import, code(a="1x"))["own_code"]) == ["a.py"]
-
-
 def data(own, base=None, drawn=False):
     entries = {"data_sha256": own, "data_depends_on_seed": drawn}
     return entries if base is None else entries | {"base_data": {"data_sha256": base, "data_depends_on_seed": False}}

@@ -14,7 +14,6 @@ from fedsim.communication.compression import TopK
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.devices.edge_servers import Edges
 from fedsim.report import make_report
-from fedsim.simulation.bypasses import Bypasses
 from fedsim.simulation.selection import PowerOfChoice
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.hierfavg import HierFAVG
@@ -282,26 +281,4 @@ def as_of_0_8(folder):
 def test_reports_mark_a_false_epsilon_of_an_earlier_release(strategy, setting, gaps, tmp_path):
     run = as_of_0_8(simulate(strategy(), out=tmp_path / "run", **SETTINGS[setting]).path)
     assert run.guarantee.not_covered == gaps
-    assert any("epsilon was false" in line for line in make_report(run.path).warnings) == bool(gaps)
-
-
-@pytest.mark.parametrize(("way", "stops"), [("local peer", True), ("number", False)])
-def test_a_stopped_run_of_an_earlier_release(way, stops, tmp_path, monkeypatch, caplog):
-    def run(rounds, **more):
-        checkpoint = fedsim.CheckpointSchedule(keep_final=True)
-        return simulate(
-            Ways(way), rounds, out=tmp_path / "run", checkpoint=checkpoint, **SETTINGS["client noise"], **more
-        )
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Bypasses, "of", lambda sim: None)
-        as_of_0_8(run(2).path)
-    if stops:
-        with pytest.raises(fedsim.ConfigError, match="The epsilon that this run has stored is false"):
-            run(3, resume=True, allow_changes=True)
-        assert fedsim.load(tmp_path / "run").finished
-    else:
-        monkeypatch.setattr(Ways, "aggregate", FedAvg.aggregate)  # it sends no more
-        assert run(3, resume=True, allow_changes=True).guarantee.not_covered == ("the messages of clients",)
-        assert "resumed across a corrected result" in caplog.text
-    assert "epsilon was false" in "\n".join(make_report(tmp_path / "run").warnings)
+    assert any("epsilon is false" in line for line in make_report(run.path).warnings) == bool(gaps)

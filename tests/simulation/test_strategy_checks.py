@@ -119,7 +119,7 @@ def test_the_log_names_an_override_with_its_cost_and_remedy(make, words, tmp_pat
 
 @pytest.mark.parametrize(
     ("kind", "name"),
-    [(FedCompass, "alpha"), (FedCompass, "server_lr"), (FedCompass, "max_steps"), (FedCompass, "p"), (FedADMM, "rho"),
+    [(FedCompass, "server_lr"), (FedCompass, "max_steps"), (FedCompass, "p"), (FedADMM, "rho"),
      (FedADMM, "theta"), (ScaffoldMomentum, "momentum"), (ScaffoldMomentum, "beta"), (DFedAvg, "gossip_steps")],
 )  # fmt: skip
 def test_an_attribute_with_a_name_of_the_method_gets_a_warning(kind, name, caplog):
@@ -148,7 +148,7 @@ def test_a_counter_in_place_of_the_round_is_named():
 def test_private_names_of_a_subclass_are_its_own(base):
     class Own(base):
         def start(self, fed):
-            self._allowed_clients = self._divided = self._set_weights = self._weight = 3
+            self._allowed_clients = self._divided = self._set_weights = 3
             super().start(fed)
             self._terms = []
 

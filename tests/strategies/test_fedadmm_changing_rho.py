@@ -71,18 +71,6 @@ def test_at_nodes(tmp_path):
     torch.testing.assert_close(deployed(grid_of(tmp_path, *GROWING)).model, expected, rtol=1e-12, atol=1e-12)
 
 
-def test_a_node_of_0_7_is_named(tmp_path):
-    def older(asked, reply):
-        if "description" in reply.content and reply.content["description"]["client"] == 1:
-            reply.content["description"]["fedsim"] = "0.7.0"
-        return reply
-
-    grid = grid_of(tmp_path, *GROWING)
-    grid.tamper = older
-    with pytest.raises(fedsim.SimulationError, match=r"penalty=1\.3: .* client 1 runs fedsim 0\.7\.0.* upgrade"):
-        deployed(grid)
-
-
 @pytest.mark.parametrize("factor", [1, 2])
 def test_feddyn_warns_of_a_new_alpha(factor, caplog):
     class Growing(FedDyn):

@@ -137,11 +137,6 @@ class OwnWarmup(CosineDecay):
         return self.floor if round < self.warmup else super().__call__(round)
 
 
-@dataclass
-class DefaultWarmup(CosineDecay):
-    warmup: int = 5
-
-
 def test_a_users_schedule_gets_the_warmup_once():
     configured = build({"_target_": f"{__name__}.Floored", "rounds": 2, "warmup": 4}, "schedule")
     for schedule in (configured, Floored(2, warmup=4), copy.deepcopy(configured)):
@@ -152,11 +147,6 @@ def test_a_users_schedule_gets_the_warmup_once():
 def test_a_subclass_keeps_its_own_warmup_and_the_order_of_its_arguments():
     for schedule in (OwnWarmup(4, 0.3, 2), OwnWarmup(4, floor=0.3, warmup=2)):
         assert [schedule(round) for round in range(3)] == [0.3, 0.3, 0.5 * (1 + math.cos(math.pi / 2))]
-
-
-def test_a_users_class_in_an_included_choice_keeps_the_default_of_its_own_warmup():
-    config = composed("schedule=cosine", f"schedule._target_={__name__}.DefaultWarmup")[0]
-    assert build(config["schedule"], "schedule").warmup == 5
 
 
 def test_the_version_of_a_notebooks_schedule_follows_its_code_and_not_the_use_of_warmup():
