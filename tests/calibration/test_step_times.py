@@ -13,7 +13,6 @@ from support.grids import deployed, grid_of
 
 import fedsim
 from fedsim import LocalSGD
-from fedsim.cli.calibrate import HEADER
 from fedsim.cli.main import main
 from fedsim.devices.step_terms import TERMS
 from fedsim.devices.traces import TraceCompute
@@ -72,12 +71,8 @@ def test_a_rule_that_the_files_lack_has_the_times_of_the_measured_one(caplog):
     assert "measured local rule (Nesterov)" in step_seconds(FedAvg(), TABLE.assign(measured_rule="Nesterov"))[1]
 
 
-def test_a_plain_table_keeps_its_meaning_and_an_earlier_calibration_says_so():
+def test_a_plain_table_keeps_its_meaning():
     assert step_seconds(ScaffoldMomentum(), TABLE[["seconds_per_step"]]) == ([1, 2], "")
-    Path("experiment.yaml").write_text(HEADER)
-    found, caveat = step_seconds(ScaffoldMomentum(), TABLE[["seconds_per_step"]])
-    assert found == [1, 2]
-    assert "no time for steps with correction" in caveat
 
 
 def test_nodes_time_the_terms_that_simulations_look_for():

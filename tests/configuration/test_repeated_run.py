@@ -89,7 +89,7 @@ def test_a_copy_keeps_its_folder_and_names_its_classes():
 
 def test_the_class_of_another_strategy_is_not_labelled_fedavg():
     made = run(f"{CONVEX} strategy._target_=fedsim.strategies.scaffold.Scaffold out=runs/first")
-    assert [made.setting("strategy"), *fedsim.load("runs").table.label] == ["scaffold"] * 2
+    assert [made.settings["strategy"], *fedsim.load("runs").table.label] == ["scaffold"] * 2
 
 
 def test_a_run_of_python_objects_is_rejected():

@@ -24,7 +24,7 @@ from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.devices import Faults
 from fedsim.devices.network import ConstantNetwork
-from fedsim.plots import clients as timeline
+from fedsim.plots import timeline
 from fedsim.plots.style import line_style
 from fedsim.runs import Run, load, load_all
 from fedsim.runs.grouping.groups import as_groups

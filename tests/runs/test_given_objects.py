@@ -263,9 +263,9 @@ class WithGraph(FedAvg):
 def test_a_sparse_argument_is_recorded_by_its_entries():
     def recorded(graph):
         run = fedsim.simulate(WithGraph(graph), fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
-        return run.config["strategy"]["graph"]["sha256"]
+        return str(run.config["strategy"]["graph"])
 
     eye = torch.eye(3)
-    hashes = [recorded(each.to_sparse()) for each in (eye, 2 * eye, eye.flip(0), torch.eye(3, 4))]
-    assert len(set(hashes)) == 4
-    assert recorded(eye.to_sparse_csr()) == hashes[0]
+    texts = [recorded(each.to_sparse()) for each in (eye, 2 * eye, eye.flip(0), torch.eye(3, 4))]
+    assert len(set(texts)) == 4
+    assert recorded(eye.to_sparse_csr()) == texts[0]
