@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("make"), reason="needs make")
 
 PYTHON = """#!/bin/sh
 case "$*" in
-    "-m venv --clear "*) rm -r "$4"; "$0" -m venv "$4";;
+    "-m venv --clear "*) rm -rf "$4"; "$0" -m venv "$4";;
     "-m venv "*) mkdir -p "$3/bin"; cp "$0" "$3/bin/python"; touch "$3/pyvenv.cfg";;
     "-m pip "*) echo {minor} >> pip.log;;
     "-c "*) exec "{real}" -S -c \\
@@ -62,10 +63,38 @@ def test_a_python_without_wheels_makes_no_environment(minor: int, more: str, rea
     assert not Path(".venv").exists()
 
 
-def test_only_an_environment_of_an_old_python_is_replaced() -> None:
-    for minor, expected in ((9, "12"), (11, "11")):
-        subprocess.run([python(minor), "-m", "venv", f"env{minor}"], check=True)
-        assert install(f"PYTHON={python(12)}", f"VENV=env{minor}") == ("", {expected})
+@pytest.mark.parametrize("is_empty_folder", [False, True])
+def test_an_environment_of_make_is_replaced_and_cleaned(is_empty_folder: bool) -> None:
+    if is_empty_folder:
+        Path(".venv").mkdir()
+    assert install(f"PYTHON={python(11)}") == ("", {"11"})
+    shutil.copy(python(9), ".venv/bin/python")
+    Path(".venv/.installed").unlink()
+    assert install(f"PYTHON={python(12)}") == ("", {"12"})
+    subprocess.run(["make", "clean"], check=True)
+    assert not Path(".venv").exists()
+
+
+@pytest.mark.parametrize("name", [".venv", "mine"])
+def test_an_environment_of_the_user_is_used_but_never_deleted(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VENV", name)
+    subprocess.run([python(11), "-m", "venv", name], check=True)
+    assert install(f"PYTHON={python(12)}") == ("", {"11"})
+    assert f"Keeping {name}" in subprocess.check_output(["make", "clean"], text=True)
+    shutil.copy(python(9), f"{name}/bin/python")
+    os.utime(f"{name}/.installed", (0, 0))
+    errors, used = install(f"PYTHON={python(12)}")
+    assert "choose a new folder" in errors
+    assert not used
+    assert Path(name, "bin/python").read_text() == Path("python3.9").read_text()
+
+
+def test_files_beside_an_environment_of_make_are_kept() -> None:
+    (file := Path("mine/notes.txt")).parent.mkdir()
+    file.touch()
+    assert install(f"PYTHON={python(12)}", "VENV=mine") == ("", {"12"})
+    subprocess.run(["make", "clean", "VENV=mine"], check=True)
+    assert file.exists()
 
 
 def test_a_folder_that_is_no_virtual_environment_is_kept() -> None:
