@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import signal
+import sqlite3
 from pathlib import Path
 
 import pandas as pd
@@ -181,6 +183,44 @@ def test_the_best_trial_may_be_one_of_an_earlier_command(capsys: pytest.CaptureF
     best = min(load_all(["tried"]), key=lambda run: run.metrics["distance"].min())
     said = f"best: local.lr={best.setting('local.lr')}, {best.metrics['distance'].min():.6g} (an earlier trial)"
     assert capsys.readouterr().out.splitlines()[-1] == said
+
+
+STORED = ["run", "-m", "hydra/sweeper=optuna", "hydra.sweeper.n_trials=1", "hydra/launcher=basic", "rounds=1"]
+STORED += ["hydra.sweeper.storage=sqlite:///trials.db", "hydra.sweeper.study_name=rates", "local.lr=interval(0.01,0.1)"]
+DIGITS = "data=digits model=logistic clients=4 cohort=2"
+
+
+@pytest.mark.filterwarnings("ignore:The ``declarative_base")  # in Optuna
+@pytest.mark.parametrize("names_objective", [True, False])
+@pytest.mark.parametrize(
+    ("first", "alike", "other"),
+    [
+        ("problem=quadratic", "problem=quadratic target=null", "problem=quadratic target=100"),
+        ("problem=quadratic target=100", "problem=quadratic target=1e2 seed=1", "problem=quadratic target=50"),
+        ("problem=quadratic target=100", "problem=quadratic target=100", "problem=quadratic"),
+        (DIGITS, f"{DIGITS} problem.metrics=[accuracy,macro_f1]", f"{DIGITS} problem.metrics=macro_f1"),
+    ],
+)
+def test_a_stored_study_takes_only_trials_of_its_objective(
+    first: str, alike: str, other: str, names_objective: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*STORED, *first.split(), "out=first"]) == 0
+    if not names_objective:
+        with contextlib.closing(sqlite3.connect("trials.db")) as database, database:
+            database.execute("DELETE FROM study_user_attributes")
+    assert main([*STORED, *other.split(), "out=other"]) == 2
+    assert "study_name=rates: its stored trials were compared by" in capsys.readouterr().err
+    assert not Path("other").exists()
+    assert main([*STORED, *alike.split(), "out=alike"]) == 0
+
+
+@pytest.mark.filterwarnings("ignore:The ``declarative_base")  # in Optuna
+def test_an_objective_is_remembered_if_a_file_has_set_it(capsys: pytest.CaptureFixture[str]) -> None:
+    (file := Path("conf/experiment/mine.yaml")).parent.mkdir(parents=True)
+    for target, status in ((100, 0), (100, 0), (50, 2)):
+        file.write_text(f"# @package _global_\ntarget: {target}\n")
+        assert main([*STORED, "problem=quadratic", "experiment=mine"]) == status
+    assert "distance 100, not by virtual seconds to distance 50" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("url", ["trials.db", "sqlite:///missing/trials.db", "unknown://me:secret@host/trials"])
