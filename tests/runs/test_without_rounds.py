@@ -9,6 +9,7 @@ from support.every_strategy import run
 import fedsim
 from fedsim.cli.main import main
 from fedsim.optimizers import CosineDecay
+from fedsim.runs import load_all
 from fedsim.simulation.selection import ClientCurriculum
 from fedsim.strategies.fedavg import FedAvg
 
@@ -41,6 +42,47 @@ def test_an_initial_model_keeps_its_metrics_and_its_epsilon(privacy, tmp_path, c
     torch.testing.assert_close(tested.model, trained.model, rtol=0, atol=0)
     for column in ("loss", "epsilon"):
         assert tested.metrics[column].tolist() == [pytest.approx(trained.metrics[column].iloc[-1], rel=1e-9)]
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "scaffold", "fedbuff", "fedcompass", "dpsgd"])
+@pytest.mark.parametrize("command", [["resume", "run"], ["run", "-m", "hydra/launcher=basic", "out=run"]])
+def test_it_is_continued_to_the_bits_of_one_run(strategy, command, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    words = [f"strategy={strategy}", *DIGITS[:-1], "checkpoint.keep_final=true"]
+    start = ["run", "out=run", *words]
+    if "-m" in command:
+        start = command = [*command, *words]
+    assert main([*start, "rounds=0"]) == main([*command, "rounds=2"]) == 0
+    assert "checkpoint" not in " ".join(each.message for each in caplog.records if each.levelname == "WARNING")
+    assert main(["run", *words, "rounds=2", "out=whole"]) == 0
+    (continued,), whole = load_all(["run"]), fedsim.load("whole")
+    assert continued.metrics.equals(whole.metrics)
+    assert continued.manifest["events_sha256"] == whole.manifest["events_sha256"]
+    torch.testing.assert_close(continued.model, whole.model, rtol=0, atol=0)
+
+
+class Planning(FedAvg):
+    def start(self, fed):
+        super().start(fed)
+        self.share = 1 / (1 + (fed.round_limit or 0))
+
+    def aggregate(self, fed, replies):
+        return fed.model + self.share * fedsim.mean_update(replies, "samples")
+
+
+@pytest.mark.parametrize(
+    ("method", "first"), [(Planning, fedsim.Stop(rounds=0)), (FedAvg, fedsim.Stop(rounds=2, target=1000))]
+)
+def test_a_program_continues_a_run_that_has_ended_at_its_start(method, first, tmp_path):
+    def simulate(stop, **more):
+        keep = fedsim.CheckpointSchedule(keep_final=True)
+        return fedsim.simulate(method(), fedsim.Quadratic(), stop=stop, checkpoint=keep, **more)
+
+    assert simulate(first, out=tmp_path / "run").summary["updates"] == 0
+    continued = simulate(fedsim.Stop(rounds=2), out=tmp_path / "run", resume=True)
+    whole = simulate(fedsim.Stop(rounds=2), out=tmp_path / "whole")
+    assert continued.metrics.equals(whole.metrics)
+    torch.testing.assert_close(continued.model, whole.model, rtol=0, atol=0)
 
 
 def test_its_folder_is_listed_and_reported(tmp_path, capsys):
