@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -92,6 +94,78 @@ def test_mlflow_has_every_round_once_after_a_kill(tmp_path: Path) -> None:
     (entry,) = client.search_runs([client.get_experiment_by_name("fedsim").experiment_id])
     history = sorted((each.step, each.value) for each in client.get_metric_history(entry.info.run_id, "distance"))
     assert history == list(enumerate(run.metrics["distance"]))
+
+
+def mlflow_rounds(uri: str) -> list[list[int]]:
+    import mlflow
+
+    client = mlflow.MlflowClient(uri)
+    entries = client.search_runs([client.get_experiment_by_name("fedsim").experiment_id])
+    return sorted(sorted(each.step for each in client.get_metric_history(one.info.run_id, "time")) for one in entries)
+
+
+@pytest.mark.filterwarnings("ignore:::mlflow", "ignore:::sqlalchemy")
+def test_an_entry_follows_its_run_and_is_shared_with_no_other(tmp_path: Path) -> None:
+    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    start = [*QUICK, "tracker=mlflow", f"tracker.uri='{uri}'"]
+    assert main(start) == 0
+    Path("mine/checkpoint/entry").unlink()  # in its first folder, a run finds its entry without this file
+    assert main(["resume", "mine", "rounds=3"]) == 0
+    Path("mine").rename("moved")
+    assert main(start) == main(["resume", "moved", "rounds=4"]) == 0
+    assert mlflow_rounds(uri) == [[*range(3)], [*range(5)]]
+    shutil.copytree("moved", "copy")
+    assert main(["resume", "copy", "rounds=6"]) == main(["resume", "moved", "rounds=5"]) == 0
+    assert main([*start, "overwrite=true"]) == 0
+    assert mlflow_rounds(uri) == [[*range(3)], [*range(3)], [*range(6)], [*range(7)]]
+
+
+def study(rounds: int, *words: str, out: str) -> None:
+    settings = {"problem": "quadratic", "clients": 4, "cohort": 2}
+    content = {
+        "settings": settings,
+        "budget": {"rounds": rounds},
+        "seeds": [0],
+        "methods": {"A": {"strategy": "fedavg"}},
+    }
+    fedsim.compare(content, "hydra/launcher=basic", "checkpoint.keep_final=true", *words, out=out)
+
+
+@pytest.mark.filterwarnings("ignore:::mlflow", "ignore:::sqlalchemy")
+def test_a_longer_run_of_a_study_has_its_whole_curve(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    for rounds in (2, 4):
+        study(rounds, "tracker=mlflow", f"tracker.uri='{uri}'", out="study")
+    assert "continue from a smaller budget" in capsys.readouterr().err
+    assert mlflow_rounds(uri) == [[*range(3)], [*range(5)]]
+
+
+def wandb_entries() -> list[tuple[str, str, int]]:
+    """The id, the group and the number of rows of each offline run, sorted by this number."""
+    import wandb
+
+    wandb.teardown()
+    entries = []
+    for file in Path("wandb").glob("offline-run-*/*.wandb"):
+        run = next(each.run for each in records(file) if each.HasField("run"))
+        entries.append((run.run_id, run.run_group, sum(each.HasField("history") for each in records(file))))
+    return sorted(entries, key=lambda each: each[2])
+
+
+@pytest.mark.filterwarnings("ignore:.*resume")
+def test_wandb_has_one_id_for_a_moved_run() -> None:
+    assert main([*QUICK, "tracker=wandb"]) == 0
+    ((run_id, group, _),) = wandb_entries()
+    shutil.rmtree("wandb")
+    Path("mine").rename("moved")
+    assert main(["resume", "moved", "rounds=4"]) == 0
+    assert wandb_entries() == [(run_id, group, 5)]  # offline, the library resumes nothing
+
+
+def test_two_studies_of_one_name_are_two_groups_in_wandb() -> None:
+    for out in ("one/study", "two/study"):
+        study(1, "tracker=wandb", "seed=0,1", out=out)
+    assert sorted(Counter(group for _, group, _ in wandb_entries()).values()) == [2, 2]
 
 
 @pytest.mark.parametrize("name", ["wandb", "mlflow"])

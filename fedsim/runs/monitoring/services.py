@@ -17,8 +17,12 @@ from typing import Any
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
+from fedsim.core.files import open_plain, write
 from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.tracking import Tracker
+
+_ENTRY_FILE = "checkpoint/entry"
+"""The file in a run directory with the id of its entry, and the path at which the run last logged to it."""
 
 
 class WeightsAndBiases(Tracker):
@@ -40,7 +44,7 @@ class WeightsAndBiases(Tracker):
         _check_installed("wandb")
 
     @override
-    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> None:
+    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> bool:
         import wandb
 
         self._run = wandb.init(
@@ -48,7 +52,7 @@ class WeightsAndBiases(Tracker):
             entity=self.entity,
             id=_run_id(folder),
             name=None if folder is None else folder.name,
-            group=None if folder is None else folder.parent.name,
+            group=None if folder is None else _group_name(folder.parent.resolve()),
             # A killed run sends all rounds again. Offline, the library only warns of this argument.
             resume="allow" if first_round or os.environ.get("WANDB_MODE") != "offline" else None,
             reinit="create_new",  # leaves a run that the user's program has started as it is
@@ -57,6 +61,7 @@ class WeightsAndBiases(Tracker):
         self._run.config.update(dict(config), allow_val_change=True)  # a continued run has another budget
         # The library's own step must rise, but a resumed run sends some rounds again.
         self._run.define_metric("*", step_metric="round")
+        return not self._run.resumed
 
     @override
     def evaluated(self, row: Mapping[str, float]) -> None:
@@ -88,7 +93,7 @@ class MlFlow(Tracker):
         _check_installed("mlflow")
 
     @override
-    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> None:
+    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> bool:
         import mlflow
         from mlflow.entities import Param
 
@@ -101,10 +106,12 @@ class MlFlow(Tracker):
             self._stored = {(each.step, each.value) for each in client.get_metric_history(self._id, "time")}
             self._stored = {each for each in self._stored if each[0] >= first_round}
             client.update_run(self._id, status="RUNNING")
-            return
+            return False
+        self._stored = set()
         name = None if folder is None else folder.name
         self._id = client.create_run(experiment, tags={"fedsim_id": run_id}, run_name=name).info.run_id
         client.log_batch(self._id, params=[Param(key, str(value)) for key, value in _flat(config).items()])
+        return True
 
     def _experiment_id(self) -> Any:
         from mlflow.exceptions import MlflowException
@@ -150,10 +157,33 @@ def _check_installed(name: str) -> None:
 
 
 def _run_id(folder: Path | None) -> str:
-    """Return an id that a run keeps when it is resumed. A run that replaces it has a new marker, and another id."""
+    """Return the id of a run's entry, and store it, so that it moves with the run and is deleted with it."""
     if folder is None:
         return secrets.token_hex(8)
-    return hashlib.sha256(os.fsencode(f"{folder.resolve()} {(folder / MARKER).stat().st_mtime_ns}")).hexdigest()[:16]
+    folder = folder.resolve()
+    run_id, last_folder = _read_entry(folder)
+    is_copy = last_folder != folder and _read_entry(last_folder)[0] == run_id  # the original keeps its entry
+    if not run_id or is_copy:
+        run_id = _digest(f"{folder} {(folder / MARKER).stat().st_mtime_ns}")
+    write(folder / _ENTRY_FILE, [os.fsencode(f"{run_id} {folder}")])
+    return run_id
+
+
+def _read_entry(folder: Path) -> tuple[str, Path]:
+    """Return the id and the path in the ``_ENTRY_FILE`` of a run; without such a file, no id and ``folder``."""
+    with contextlib.suppress(OSError), open_plain(folder / _ENTRY_FILE) as file:
+        if found := re.fullmatch(r"([0-9a-f]{16}) ([^\0]+)", os.fsdecode(file.read(10_000))):
+            return found[1], Path(found[2])
+    return "", folder
+
+
+def _group_name(folder: Path) -> str:
+    """Return a name that only this folder has. All studies have a folder ``final``, and W&B allows 128 characters."""
+    return f"{folder.parent.name}-{folder.name}"[-100:] + f"-{_digest(str(folder))[:6]}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
 
 
 def _flat(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

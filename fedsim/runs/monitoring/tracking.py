@@ -47,7 +47,7 @@ class Tracker:
             ConfigError: if the tracker cannot be used; the message names ``tracker``.
         """
 
-    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> None:
+    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> bool | None:
         """Start tracking. Called when the run starts or is resumed.
 
         Args:
@@ -56,6 +56,9 @@ class Tracker:
             first_round: the first round whose metrics will be sent, 0 for a new run. If the run was resumed, the
                 tracker may have received metrics of this and later rounds before. After a kill, it gets all rounds
                 since its last call of :meth:`end` again, because it may have lost what it had buffered.
+
+        Returns:
+            True to receive all rounds regardless of ``first_round``, because the service has none of them.
         """
 
     def evaluated(self, row: Mapping[str, float]) -> None:
@@ -94,11 +97,12 @@ class TrackerObserver:
         if folder is not None and type(self.tracker) is not Tracker:
             self._file = folder / _RECEIVED_FILE
         self._sent = min(len(log), self._read_received())
-        self._write_received()
         column = list(log.columns).index("round")
         rounds = [row[column] for row in log.rows() if row is not None]  # for mypy: no row of this table is None
         del rounds[self._sent :]
-        self._call(lambda: self.tracker.begin(folder, config, max(rounds, default=-1) + 1))
+        if self._call(lambda: self.tracker.begin(folder, config, max(rounds, default=-1) + 1)) is True:
+            self._sent = 0
+        self._write_received()
 
     def on_instant(self, sim: Simulation) -> None:
         """Send new rows of ``metrics``. Called after each instant of virtual time."""
@@ -135,17 +139,18 @@ class TrackerObserver:
             with contextlib.suppress(OSError):  # a complete run has no folder of checkpoints
                 write(self._file, [f"{type(self.tracker).__name__} {self._sent}".encode()])
 
-    def _call(self, method: Callable[[], None]) -> None:
+    def _call(self, method: Callable[[], object]) -> object:
         if self._failed:
-            return
+            return None
         try:
-            method()
+            return method()
         except Exception as error:  # a full disk, a server or a bug in the tracker must not end the run
             self._failed = True
             self._sim.announce(
                 f"{type(self.tracker).__name__} receives no more metrics: {error_text(error)}", "tracker"
             )
             del self._sim.warnings["tracker"]  # checkpoints have these counts, and a resumed run must warn again
+            return None
 
 
 class TensorBoard(Tracker):
@@ -166,13 +171,15 @@ class TensorBoard(Tracker):
             raise ConfigError("tracker=tensorboard: needs an extra: pip install 'fedsim-ray[tensorboard]'")
 
     @override
-    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> None:
+    def begin(self, folder: Path | None, config: Mapping[str, Any], first_round: int) -> bool:
         from torch.utils.tensorboard import SummaryWriter
 
         if self.folder is None and folder is not None:
             target = folder / "tensorboard"
         else:
             target = self._subfolder(folder, is_continued=first_round > 0)
+        if not any(target.glob("events.out.tfevents.*")):
+            first_round = 0
         # TensorBoard reads files in the order of their names, which is that of their creation only to the second.
         if any(target.glob(f"events.out.tfevents.{int(time.time())}.*")):
             time.sleep(1 - time.time() % 1)
@@ -180,6 +187,7 @@ class TensorBoard(Tracker):
         if not first_round:
             text = yaml.safe_dump(dict(config), sort_keys=False)
             self._writer.add_text("configuration", f"```\n{text}```", 0, walltime=0.0)
+        return not first_round
 
     def _subfolder(self, run: Path | None, is_continued: bool) -> Path:
         """Return the first subfolder that is new or belongs to this run. TensorBoard shows each as one curve."""

@@ -59,9 +59,9 @@ RUN_FOLDERS = ("metrics.parquet", "events.parquet", "clients.parquet", "links.pa
 RUN_FILES = re.compile(
     rf"{re.escape(MARKER)}|config\.yaml|encoding\.json|run\.log|{'|'.join(map(re.escape, LAST_FILES))}"
     rf"|(metrics|events|clients|links|sites|client_metrics)\.parquet/{PART.pattern}"
-    r"|checkpoint/(identity\.json|signature|reserve|tracked|paused|pruned|failed|checkpoint-\d{6,}|state-[0-9a-f]{32})"
+    r"|checkpoint/(identity\.json|signature|reserve|paused|pruned|failed|checkpoint-\d{6,}|state-[0-9a-f]{32})"
     r"|logs/[^/]+\.log|tensorboard/events\.out\.tfevents\.[^/]+|(best_)?(own_models|architectures)/\d+\.safetensors"
-    r"|checkpoint/(deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
+    r"|checkpoint/(tracked|entry|deployment\.json|releases\.json|secret_noise|node-[0-9a-f]{32}-\d+\.safetensors)"
     rf"|best_model\.safetensors|{re.escape(FROM_BASE)}"
     # The files that transformers and peft write for a model and its tokenizer.
     r"|(best_)?pretrained/(README\.md|(\w+_)?config\.json|(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?"
