@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
-from fedsim.core.errors import warn_once
+from fedsim.core.errors import ConfigError
 
 __all__: list[str] = []
 
@@ -42,13 +41,9 @@ def may_run_elsewhere() -> bool:
     return _plans_for_cluster.get() or job_address() is not None
 
 
-def warn_if_temporary(out: Path) -> None:
-    """Log a warning if results are written to the job's working folder. The processes of a sweep do not repeat it."""
-    if job_address() is None or multiprocessing.parent_process() is not None:
-        return
-    for folder in out.resolve().parents:
-        if folder.parent.name == WORKING_FOLDERS:
-            warn_once(
-                f"out: the results go to the job's working folder, which Ray may delete when the job ends ({folder}); "
-                "give an absolute path on lasting storage"
-            )
+def check_lasting(out: Path) -> None:
+    """Reject a folder for results within the working folder of a job, with a :class:`ConfigError`."""
+    if job_address() is not None and WORKING_FOLDERS in Path(os.path.realpath(out)).parts:
+        raise ConfigError(
+            f"out={out}: is in the job's working folder, which Ray deletes; give an absolute path on lasting storage"
+        )

@@ -6,6 +6,7 @@ import json
 import re
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
@@ -50,17 +51,47 @@ def test_an_address_in_the_environment_is_no_job(monkeypatch: pytest.MonkeyPatch
     assert job_address() == closed_address
 
 
-def test_a_run_in_a_job_says_where_it_trains_and_that_its_folder_is_temporary(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
-    caplog: pytest.LogCaptureFixture,
-) -> None:  # fmt: skip
+@pytest.fixture
+def job_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (folder := tmp_path / "working_dir_files" / "copy").mkdir(parents=True)
     monkeypatch.chdir(folder)
     monkeypatch.setenv(JOB_VARIABLE, "{}")
-    for out, is_temporary in ((tmp_path / "lasting", False), ("here", True)):
+    return folder
+
+
+def test_a_run_in_a_job_says_where_it_trains(
+    job_folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "lasting").mkdir()
+    (job_folder / "link").symlink_to(tmp_path / "lasting")
+    for out in (tmp_path / "lasting/one", "link/two"):
         assert main(["run", "problem=quadratic", "rounds=1", f"out={out}"]) == 0
         assert "add pool=ray to use the cluster" in capsys.readouterr().err
-        assert ("Ray may delete" in caplog.text) == is_temporary
+
+
+@pytest.mark.parametrize("out", [[], ["out=here"], ["out=."]])
+@pytest.mark.parametrize("command", ["run", "run -m seed=0,1", "run -m hydra/launcher=basic", "compare ../study.yaml"])
+def test_a_job_writes_nothing_to_its_working_folder(
+    command: str, out: list[str], job_folder: Path, capsys: pytest.CaptureFixture[str], closed_address: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:  # fmt: skip
+    monkeypatch.setenv("RAY_ADDRESS", closed_address)
+    Path("../study.yaml").write_text("budget: {rounds: 1}\nseeds: [0]\nmethods: {Plain: {strategy: fedavg}}\n")
+    assert main([*command.split(), "problem=quadratic", "rounds=1", *out]) == 2
+    assert "which Ray deletes" in capsys.readouterr().err
+    assert not list(job_folder.iterdir())
+
+
+def test_nor_does_a_program_start_or_continue_a_run_there(job_folder: Path, tmp_path: Path) -> None:
+    def run(rounds: int, **more: Any) -> None:
+        keep, stop = fedsim.CheckpointSchedule(keep_final=True), fedsim.Stop(rounds=rounds)
+        fedsim.simulate(fedsim.Asynchronous(), fedsim.Quadratic(), stop=stop, checkpoint=keep, **more)
+
+    run(1, out=tmp_path / "lasting")
+    (tmp_path / "lasting").rename("uploaded")
+    for arguments in ({"out": "new"}, {"out": "uploaded", "resume": True}):
+        with pytest.raises(fedsim.ConfigError, match="which Ray deletes"):
+            run(2, **arguments)
 
 
 def test_a_gpu_is_only_required_where_a_run_trains(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,11 +131,10 @@ def test_jobs_use_their_cluster_and_give_the_results_of_one_process(work: Path) 
         tasks = lambda: len(open("tasks.txt").readlines())
         start_cluster(CPU=1)
         output = submit("fedsim run pool=ray strategy=step {SETTINGS} out={folder}/run")
-        assert "waiting for a Ray node with 1 CPU" in output and "Ray may delete" not in output, output
+        assert "waiting for a Ray node with 1 CPU" in output, output
         submit("fedsim run -m strategy=step,fedavg {SETTINGS} out={folder}/sweep")
         assert tasks() == 2
-        output = submit("sh -c 'fedsim compare study.yaml --trust {SETTINGS} && cp -r runs/study {folder}'")
-        assert output.count("Ray may delete") == 1, output
+        submit("fedsim compare study.yaml --trust {SETTINGS} out={folder}/study")
         assert tasks() == 4
         status, output = shell("cd work && fedsim run -m --jobs 1 strategy=step,fedavg {SETTINGS} out=../alone")
         assert status == 0 and tasks() == 4, output

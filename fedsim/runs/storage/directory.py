@@ -31,7 +31,7 @@ from fedsim.core.files import (
 )
 from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
 from fedsim.core.outputs import is_output
-from fedsim.pool.job import warn_if_temporary
+from fedsim.pool.job import check_lasting
 from fedsim.runs.loading import FAILURE_FILE, MARKER, is_complete
 
 if TYPE_CHECKING:
@@ -109,7 +109,6 @@ class RunDirectory:
         """
         path = Path(os.path.normpath(path))
         check_free(path, overwrite)
-        warn_if_temporary(path)
         replaces = overwrite and (path / MARKER).exists()
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -132,6 +131,7 @@ class RunDirectory:
             ConfigError: if ``path`` is no run directory, or a file of the run is a link, a pipe or a device.
         """
         path = Path(os.path.normpath(path))
+        check_lasting(path)
         # A link, pipe or device may have the name of a run's file, and writing to it would change something else.
         if not_plain := linked_file(path):
             raise ConfigError(f"{path}: {not_plain} is no plain file or folder; a run is not written through links")
@@ -269,6 +269,7 @@ def check_free(path: Path, overwrite: bool) -> None:
         ConfigError: if the path is rejected; the message names ``out``.
     """
     path = Path(os.path.normpath(path))
+    check_lasting(path)
     if os.path.realpath(path) in map(str, (Path.cwd(), *Path.cwd().parents)):
         raise ConfigError(f"out={path}: is the working directory or above it, give another directory")
     try:

@@ -15,6 +15,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.files import yaml_text
 from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.options import FigureOptions
+from fedsim.pool.job import check_lasting
 from fedsim.report import Report, as_markdown
 from fedsim.report.base import file_names
 from fedsim.report.computed.choice import Choice
@@ -47,6 +48,7 @@ def check_study_folder(folder: Path, html: bool, overwrite: bool, beside_sweep: 
     Raises:
         ConfigError: naming the folder or the file.
     """
+    check_lasting(folder)
     if os.path.lexists(folder) and not folder.is_dir():
         raise ConfigError(f"out={folder}: is not a directory")
     if (folder / MARKER).exists():

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError, PoolLostError
-from fedsim.pool.job import warn_if_temporary
 from fedsim.problems.data_use import opening_lines
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.storage.pause import Pause
@@ -63,7 +62,6 @@ class ClusterLaunch:
             raise (PoolLostError if self._joined else ConfigError)(str(error)) from None
         self._joined.add(self.address)
         with connection:
-            warn_if_temporary(folder)
             for run in waiting:
                 index.add(run.path.name, run.config, run.choices, "waiting")
             runner = MemberRunner(self.allow_changes, verbose=self.verbose, pause=pause, offers_redo=False)
