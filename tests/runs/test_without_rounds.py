@@ -44,11 +44,17 @@ def test_an_initial_model_keeps_its_metrics_and_its_epsilon(privacy, tmp_path, c
         assert tested.metrics[column].tolist() == [pytest.approx(trained.metrics[column].iloc[-1], rel=1e-9)]
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "scaffold", "fedbuff", "fedcompass", "dpsgd"])
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        "fedavg schedule=cosine selection=curriculum", "scaffold", "fedbuff", "fedcompass",
+        "dpsgd topology=rising_pull", "fedavg privacy=examples privacy.epsilon=3 local.steps=2",
+    ],
+)  # fmt: skip
 @pytest.mark.parametrize("command", [["resume", "run"], ["run", "-m", "hydra/launcher=basic", "out=run"]])
 def test_it_is_continued_to_the_bits_of_one_run(strategy, command, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    words = [f"strategy={strategy}", *DIGITS[:-1], "checkpoint.keep_final=true"]
+    words = [*f"strategy={strategy}".split(), *DIGITS[:-1], "checkpoint.keep_final=true"]
     start = ["run", "out=run", *words]
     if "-m" in command:
         start = command = [*command, *words]
