@@ -30,20 +30,20 @@ def fault_of_copies(problem: Any, through: Through | None = None, module: nn.Mod
         return ""
     flat = problem._module_gradients.flat
     module = flat.module if module is None else module
-    batch = _small_batch(problem) if has_own_code(module, flat.loss) else None
+    batch = small_batch(problem) if has_own_code(module, flat.loss) else None
     return "" if batch is None else copy_fault(module, batch, through)
 
 
 def trial_of(problem: Any) -> Trial:
     """Return the :func:`trial` of the initial model of a problem with one model."""
-    flat, batch = problem._module_gradients.flat, _small_batch(problem)
+    flat, batch = problem._module_gradients.flat, small_batch(problem)
     before = flat.values.clone()
     found = "no examples" if batch is None else trial(load_model(flat, problem.sharing, problem.initial()), batch)
     flat.values.copy_(before)
     return found
 
 
-def _small_batch(problem: Any) -> Batch | None:
+def small_batch(problem: Any) -> Batch | None:
     """Return two training examples of a problem with one model, or one if only one fits; None if reading fails."""
     flat: FlatModule = problem._module_gradients.flat
     stored = examples_of(problem)

@@ -51,5 +51,9 @@ class TrainerByJob(Trainer):
         return [results[task.id] for task in group]
 
     @override
+    def trainers_of_jobs(self) -> Mapping[str, Trainer]:
+        return {job: each for trainer in self._trainers.values() for job, each in trainer.trainers_of_jobs().items()}
+
+    @override
     def prepare_alone(self, task: TaskInput) -> None:
         self._trainers[task.job].prepare_alone(task)

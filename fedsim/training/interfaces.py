@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -34,6 +34,10 @@ class Trainer(ABC):
 
     def prepare_alone(self, task: TaskInput) -> None:  # noqa: B027
         """Prepare for a process that trains one task at a time, so that :meth:`train` only makes the task's steps."""
+
+    def trainers_of_jobs(self) -> Mapping[str, Trainer]:
+        """Return by job the trainer that calls a module in this process; none if there is no such trainer."""
+        return {}
 
 
 class ProblemWithTrainer(Problem):

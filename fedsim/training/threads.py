@@ -151,6 +151,10 @@ class ThreadedTrainer(Trainer):
         return self._threads.usable(wanted, self._vector_bytes + self._use.constant_bytes)
 
     @override
+    def trainers_of_jobs(self) -> Mapping[str, Trainer]:
+        return self._trainers[0].trainers_of_jobs()  # further threads only train modules that keep nothing
+
+    @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
         count = 1 if self.why_one_thread or len(group) < 2 else self._thread_count(group)
         if count > 1:

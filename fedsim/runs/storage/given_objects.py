@@ -1,11 +1,12 @@
-"""Lets checkpoints refer to the objects that a program has given to its strategy, such as ``args`` or a lambda.
+"""Lets checkpoints refer to the objects of a program: its model, and its strategy's arguments, such as ``args``.
 
 The program makes these objects again when it resumes the run, and its model or its own code may share them. So a
 checkpoint has only their names and what the run has changed in them, and a resume makes the same changes.
 
 The list of these changes is closed. Any other one that is seen raises a ``CheckpointError``: inserting into a list,
 adding a hook, editing an OmegaConf configuration, or drawing from an iterator. The run then continues with copies of
-plain data, and otherwise starts again. Attributes of a local rule that begin with ``_`` are not restored.
+plain data, and otherwise starts again. Attributes of a local rule that begin with ``_`` are not restored,
+and neither are the weights of the model, which the run sets from its vectors.
 
 ========= ===========================================================================
 kind      change
@@ -28,24 +29,26 @@ import hashlib
 import inspect
 import operator
 import pickle
+import random
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import PurePath
 from types import BuiltinFunctionType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedsim.client import LocalSGD
 from fedsim.core.checks import is_omegaconf
 from fedsim.core.descriptions import SCALARS, array_items, dotted_name
 from fedsim.core.errors import warn_once
 from fedsim.core.evidence import variables_of
-from fedsim.core.introspection import attributes_of, is_output
+from fedsim.core.introspection import attributes_of, is_output, is_user_code
 from fedsim.runs.storage.given_lists import has_rows, note_rows, restore_rows, runs_of_rows
+from fedsim.runs.storage.given_model import GivenModel, layer_entries
 from fedsim.runs.storage.serialization import CheckpointError
 
 MOST = 100_000
@@ -53,11 +56,16 @@ MOST = 100_000
 
 _CONSTANT = (PurePath, torch.device, torch.dtype, inspect.Signature)
 
+_DRAWN_FROM = (Iterator, random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+
 _NEW = object()
 """In place of the first value of an entry that the run has added before a resume."""
 
 Change = tuple[str, str, Any]
 """The name of an object, the kind of its change, and the new content."""
+
+_Reader = Callable[[Any], dict[Any, Any] | None]
+_Filter = Callable[[nn.Module, str], bool]
 
 
 class GivenObjects:
@@ -66,40 +74,54 @@ class GivenObjects:
     Args:
         roots: objects by name.
         shared: objects that checkpoints name in any case. Those among ``roots`` are the local rules.
+        model: the modules of the run.
         run: a text that tells the run from others of the program.
     """
 
-    def __init__(self, roots: Mapping[str, Any], shared: Iterable[Any], run: str = "") -> None:
+    def __init__(self, roots: Mapping[str, Any], shared: Iterable[Any], model: GivenModel, run: str = "") -> None:
         self.named: dict[str, Any] = {}
         self._run = run
         self._before: dict[str, Any] = {}
         """A copy of each object's entries or members; for any other object, a hash of its state."""
         self._rows: dict[str, list[int]] = {}
         """For a list, the positions of the run's rows before those of another run."""
+        self._readers: dict[str, _Reader] = {}
         skipped = set(map(id, shared))
-        seen, waiting, count = skipped - set(map(id, roots.values())), deque(roots.items()), 0
-        while waiting and (count := count + 1) <= MOST:
-            name, value = waiting.popleft()
-            if not isinstance(value, SCALARS) and id(value) not in seen:
-                seen.add(id(value))
-                self.named[name], entries = value, _entries(value)
-                self._before[name] = _state(value) if entries is None else entries
-                waiting.append((f"{name}.__class__", type(value)))
-                for index, (key, each) in enumerate((entries or {}).items()):
-                    waiting.append((_name(name, key if isinstance(key, SCALARS) else index), each))
-        self.is_whole = not waiting
+        rules = [each for each in roots.values() if id(each) in skipped]
+        self.is_whole = self._note(roots, skipped - set(map(id, rules)), entries_of)
         """Whether the objects have at most ``MOST`` values."""
-        self.of_rules = self._below([each for each in roots.values() if id(each) in skipped])
-        """The local rules and the objects in them. Copies cannot replace these."""
+        if not self.is_whole:
+            self.named = self._below(rules)
+        self._note(model.modules, skipped | set(map(id, (*self.named.values(), *model.weights))), _entries_in_model)
+        self.of_model = self._below(list(model.modules.values()))
+        self.originals = self._below(rules) | self.of_model
+        """The local rules, the model, and the objects in them. Copies cannot replace these."""
         self._fixed = {name: _fixed(each) for name, each in self.named.items()}
         tensors = {name: each for name, each in self.named.items() if _has_memory(each)}
         self._data: dict[str, Tensor] = {name: each.detach() for name, each in tensors.items()}
         self._gradients: dict[str, Any] = {name: _gradient(each) for name, each in tensors.items()}
         self.note_rows()
 
-    def _below(self, waiting: list[Any]) -> dict[str, Any]:
+    def _note(self, roots: Mapping[str, Any], seen: set[int], read: _Reader) -> bool:
+        """Note the objects in and below ``roots``, the nearest first; return whether all were reached."""
+        waiting, count = deque(roots.items()), 0
+        while waiting and (count := count + 1) <= MOST:
+            name, value = waiting.popleft()
+            if not isinstance(value, SCALARS) and id(value) not in seen:
+                seen.add(id(value))
+                self.named[name], self._readers[name], entries = value, read, read(value)
+                self._before[name] = _state(value) if entries is None else entries
+                waiting.append((f"{name}.__class__", type(value)))
+                for index, (key, each) in enumerate((entries or {}).items()):
+                    if read is entries_of or not isinstance(
+                        each, SCALARS
+                    ):  # a model's vocabulary must not hide a layer
+                        waiting.append((entry_name(name, key, index), each))
+        return not waiting
+
+    def _below(self, roots: list[Any]) -> dict[str, Any]:
         """Return the objects in and below some of the roots."""
-        names, found = {id(each): name for name, each in self.named.items()}, {}
+        names, found, waiting = {id(each): name for name, each in self.named.items()}, {}, list(roots)
         while waiting:
             name = names.pop(id(value := waiting.pop()), None)
             if name is not None:
@@ -107,16 +129,24 @@ class GivenObjects:
                 waiting += [type(value), *(before.values() if isinstance(before, dict) else ())]
         return found
 
-    def changes(self, names: Collection[str]) -> list[Change]:
-        """Return the changes of some objects, or raise a :class:`CheckpointError` if one cannot be repeated."""
-        return [(name, *change) for name in self.named if name in names for change in self._changes_of(name)]
+    def changes(self, names: Collection[str], is_left_out: _Filter) -> list[Change]:
+        """Return the changes of some objects, or raise a :class:`CheckpointError` if one cannot be repeated.
 
-    def _changes_of(self, name: str) -> Iterator[tuple[str, Any]]:
+        ``is_left_out`` gets a layer of the model and the name of an attribute that has changed.
+        """
+        return [(name, *each) for name in self.named if name in names for each in self._changes_of(name, is_left_out)]
+
+    def _changes_of(self, name: str, is_left_out: _Filter) -> Iterator[tuple[str, Any]]:
         value, before = self.named[name], self._before[name]
         if name in self._fixed and _fixed(value) != self._fixed[name]:
             raise self.unsaved(name)
-        now = _entries(value)
-        if now is not None and isinstance(value, (list, deque)):
+        now = self._readers.get(name, entries_of)(value)
+        if now is not None and name in self.of_model and isinstance(value, nn.Module):
+            changed, removed = _changed_and_removed(before, now)
+            changed = {key: each for key, each in changed.items() if not is_left_out(value, key)}
+            if changed or removed:  # the order of a layer's attributes has no effect
+                yield "entries", (changed, removed, [key for key in changed if before.get(key, _NEW) is _NEW])
+        elif now is not None and isinstance(value, (list, deque)):
             yield from self._list_changes(name, now)
         elif now is not None:
             yield from _entry_changes(before, now)
@@ -213,12 +243,12 @@ class GivenObjects:
             value.cell_contents, before["value"] = change[0]["value"], ...
         else:
             put, remove = _writers(value)
-            for key in (_entries(value) or {}).keys() & set(change[1]):
+            for key in (self._readers.get(name, entries_of)(value) or {}).keys() & set(change[1]):
                 remove(value, key)
             before.update(dict.fromkeys([*change[0], *change[1]], ...) | dict.fromkeys(change[2], _NEW))
             for key, each in change[0].items():
                 put(value, key, each)
-                if key in change[2] and self._keeps_others(_name(name, key), each):
+                if key in change[2] and self._keeps_others(entry_name(name, key, 0), each):
                     before[key] = each
 
     def _keeps_others(self, name: str, made: Any) -> bool:
@@ -257,18 +287,23 @@ def _changed_and_removed(before: dict[Any, Any], now: dict[Any, Any]) -> tuple[d
     return changed, [key for key in before if key not in now]
 
 
-def _name(owner: str, key: Any) -> str:
-    return f"{owner}.{key}" if isinstance(key, str) else f"{owner}[{key}]"
+def entry_name(owner: str, key: Any, index: int) -> str:
+    """Return the name of an entry, given its key and its position. It is the same in each process."""
+    if isinstance(key, str):
+        return f"{owner}.{key}"
+    return f"{owner}[{key if isinstance(key, SCALARS) else index}]"
 
 
 def _writers(value: Any) -> tuple[Any, Any]:
     """Return the functions that set and that remove an entry. They pass by a class's own checks of attributes."""
     if isinstance(value, dict):
         return operator.setitem, operator.delitem
+    if isinstance(value, nn.Module):  # an entry may be a buffer
+        return nn.Module.__setattr__, nn.Module.__delattr__
     return (setattr, delattr) if isinstance(value, (type, ModuleType)) else (object.__setattr__, object.__delattr__)
 
 
-def _entries(value: Any) -> dict[Any, Any] | None:
+def entries_of(value: Any) -> dict[Any, Any] | None:
     """Return all that an object refers to; None if it also has a state of another kind."""
     if isinstance(value, _CONSTANT) or is_output(value):
         return {}
@@ -298,11 +333,25 @@ def _entries(value: Any) -> dict[Any, Any] | None:
     return attributes_of(value) if is_plain else None
 
 
+def _entries_in_model(value: Any) -> dict[Any, Any] | None:
+    """Return :func:`entries_of` a part of a model. The insides of libraries, such as locks and caches, do not count."""
+    if isinstance(value, nn.Module):
+        return layer_entries(value)
+    if isinstance(value, FunctionType) and not is_user_code(value.__code__.co_filename):
+        return {}
+    entries = entries_of(value)
+    if entries is None and not (isinstance(value, (Tensor, np.ndarray, set, *_DRAWN_FROM)) or is_omegaconf(value)):
+        return {}
+    return entries
+
+
 def _fixed(value: Any) -> list[Any]:
     """Return the properties of an object that no change on the list affects."""
     found: list[Any] = [type(value)]
     if isinstance(value, np.ndarray):
         found += [value.shape, value.dtype]
+    if isinstance(value, nn.Module):
+        found += [*value._forward_pre_hooks, *value._forward_hooks, *value._backward_pre_hooks, *value._backward_hooks]
     if isinstance(value, Tensor):
         found += [value.device, value.is_leaf, *(value._backward_hooks or ())]
         found += value._post_accumulate_grad_hooks or ()
@@ -331,6 +380,9 @@ def _state(value: Any) -> Any:
         return set(value)
     with contextlib.suppress(Exception):  # a user's object may raise anything
         value = repr(value) if is_omegaconf(value) else value  # it caches what it resolves
+        if isinstance(value, Tensor) and value.layout is not torch.strided:  # a dense graph may not fit into memory
+            sparse = value.detach().to_sparse().coalesce()
+            return _state(sparse.indices()) + _state(sparse.values())
         content = array_items(value) if isinstance(value, (Tensor, np.ndarray)) else value
         return hashlib.sha256(pickle.dumps(content)).digest()
     return None

@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ConfigError, FedsimError, error_text
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.introspection import is_fedsim, is_users
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.storage.added_state import complete_state
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.directory import RunDirectory
+from fedsim.runs.storage.given_model import GivenModel
 from fedsim.runs.storage.renewed_files import renew_files
 from fedsim.simulation.engine import Simulation
 
@@ -27,9 +28,13 @@ def checkpoint_folder(path: Path, sim: Simulation) -> CheckpointFolder:
     # Of fedsim's objects within them, only those of `STATE_MODULES` may be saved.
     parts = objects_of(sim, saved=True)
     components = [*parts, *(each for each in with_nested(parts) if not is_fedsim(type(each).__module__))]
+    model = GivenModel(sim.problem, sim.pool)
+    layers = {type(each): each for module in model.modules.values() for each in module.modules()}
+    components += [each for kind, each in layers.items() if is_users(kind)]
     folder = CheckpointFolder(path / "checkpoint", shared, components)
     if strategy.no_checkpoint_reason is None:
-        folder.note_given({"strategy": strategy, "selection": sim.selection, "availability": system.availability})
+        saved = {"strategy": strategy, "selection": sim.selection, "availability": system.availability}
+        folder.note_given(saved, model, {"privacy": sim.channel.privacy})
     return folder
 
 

@@ -1,0 +1,95 @@
+"""The modules of a run, whose attributes :mod:`~fedsim.runs.storage.given_objects` watches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core.randomness import seeded
+from fedsim.pool.base import Pool
+from fedsim.pool.inline import InlinePool
+from fedsim.problems.architectures import each_model
+from fedsim.problems.base import Problem, details_of
+from fedsim.problems.copy_checks import small_batch
+from fedsim.problems.torch_modules.frozen import shared_weights
+from fedsim.problems.torch_modules.modules import copy_with
+from fedsim.problems.torch_modules.references import reachable
+
+_OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
+
+
+class GivenModel:
+    """The modules that this process trains and evaluates, and those that the program has passed as instances.
+
+    Attributes:
+        modules: the modules by name.
+        weights: their weights and running statistics, which the run sets from its vectors.
+    """
+
+    def __init__(self, problem: Problem | None = None, pool: Pool | None = None) -> None:
+        self.modules: dict[str, nn.Module] = {}
+        self.weights: list[Tensor] = []
+        self._problems: dict[str, Any] = {}
+        self._trainers: Mapping[str, Any] = {}
+        if problem is not None and details_of(problem).has_module():
+            for number, (own, _) in enumerate(each_model(problem)):
+                self._problems[f"model {number}" if number else "model"] = own
+            if isinstance(pool, InlinePool) and pool._trainer is not None:
+                self._trainers = pool._trainer.trainers_of_jobs()
+        trainer: Any
+        for job, trainer in self._trainers.items():  # narrow models and architectures are trained as copies
+            if trainer.problem._module_gradients.flat is not self._problems["model"]._module_gradients.flat:
+                self._problems[f"model of job {job}"] = trainer.problem
+        for name, own in self._problems.items():
+            flat = own._module_gradients.flat
+            self.modules[name] = flat.module
+            if isinstance(own.model, nn.Module):
+                self.modules[f"given {name}"] = own.model
+            self.weights += map(flat.module.get_buffer, flat.changed_buffers)
+        for module in self.modules.values():
+            self.weights += filter(_is_weight, module.parameters())
+
+    def tried_jobs(self) -> list[str]:
+        """Return the jobs whose trial before their first task is over."""
+        return [job for job, trainer in self._trainers.items() if trainer._rules[job].is_tried]
+
+    def skip_trials(self, jobs: Iterable[str]) -> None:
+        """Do not try jobs again after a resume, because a module that counts its calls would count these twice."""
+        for job in self._trainers.keys() & jobs:
+            self._trainers[job]._rules[job].is_tried = True
+
+    def overwrites(self, layer: nn.Module, attribute: str) -> bool:
+        """Return whether a forward pass assigns an attribute without using its old value, so that it is no state."""
+        for problem in self._problems.values():
+            module, unusable = problem._module_gradients.flat.module, object()
+            for name in (name for name, each in module.named_modules() if each is layer):
+                tensors = (each for each, _ in reachable([module]).values() if isinstance(each, Tensor))
+                memo = {id(each): each.detach().clone() for each in tensors if not each.is_leaf}
+                try:
+                    other = copy_with(module, shared_weights(module) | memo | {id(getattr(layer, attribute)): unusable})
+                    with seeded(0), torch.no_grad():
+                        small_batch(problem).loss(other)  # type: ignore[union-attr]
+                except Exception:  # a user's module may raise anything
+                    return False
+                return getattr(other.get_submodule(name), attribute) is not unusable
+        return False
+
+
+def layer_entries(layer: nn.Module) -> dict[str, Any]:
+    """Return the attributes, buffers and children of a layer, without its weights and what torch computes from them."""
+    found = {name: each for name, each in vars(layer).items() if name not in _OF_EVERY_MODULE}
+    if type(layer).__module__.startswith("torch."):
+        found = {name: each for name, each in found.items() if not name.startswith("_")}
+    for hook in layer._forward_pre_hooks.values():  # of pruning, weight_norm and spectral_norm
+        if type(hook).__module__.startswith("torch."):
+            found.pop(getattr(hook, "_tensor_name", getattr(hook, "name", "")), None)
+    found |= {name: each for name, each in layer._parameters.items() if each is not None and not _is_weight(each)}
+    return found | dict(layer._buffers.items()) | dict(layer._modules.items())
+
+
+def _is_weight(parameter: Tensor) -> bool:
+    """A single frozen number, such as a temperature, is no weight."""
+    return parameter.requires_grad or parameter.numel() > 1
