@@ -27,7 +27,7 @@ CONVERTED = (np.number, np.bool_, np.str_, PurePath, torch.device, *DTYPES)
 """The single values that :func:`ordinary` converts."""
 
 LONGEST = 24
-"""Longer texts, lists and arrays are described by a hash. So labels are short, and access tokens are not stored."""
+"""Longer texts, lists and arrays are described by a hash. So labels are short."""
 
 
 def ordinary(value: Any) -> Any:

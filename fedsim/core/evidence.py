@@ -1,6 +1,7 @@
 """Reads *evidence*: the plain values inside a user's objects, such as a namespace, a configuration or a closure.
 
 Such a value may be a hyperparameter, or the folder of a run. So it can tell runs apart, but is no setting.
+A string may also be a token, so it becomes a short hash, unless the user has passed it to a constructor.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import functools
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from enum import Enum
 from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
@@ -31,31 +33,40 @@ from fedsim.core.descriptions import (
     shortened,
 )
 from fedsim.core.introspection import attributes_of, global_names, is_output, is_users
+from fedsim.core.text_hashes import text_hash
 
 DEEPEST, MOST = 5, 1000
 """The levels of objects, and the number of values, that one call reads."""
 
+_ADDED_NAMES = ("_target_", "_code_")
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 _UNREAD = (sys.stdlib_module_names - {"argparse", "types", "collections"}) | {"fedsim", "torch", "numpy", "pandas"}
 """Packages whose objects have data or a state, and no options of the user."""
 
 
 def evidence_in(
-    roots: Mapping[str, Any], skipped: Iterable[Any] = (), sizes: dict[str, int] | None = None
-) -> dict[str, Any]:
+    roots: Mapping[str, Any], skipped: Iterable[Any] = (), sizes: dict[str, int] | None = None,
+    given: Collection[str] = (),
+) -> dict[str, Any]:  # fmt: skip
     """Return the plain values in and below ``roots`` by dotted key, the nearest first. Each object is read once.
 
-    ``sizes`` gets the length of each dictionary and list.
+    Args:
+        roots: the values by key.
+        skipped: objects that are not read.
+        sizes: gets the length of each dictionary and list.
+        given: the keys of the roots that are arguments. Their strings stay, also within lists and dictionaries.
     """
     found: dict[str, Any] = {}
     seen = {id(each): each for each in skipped}
-    waiting, room = deque((key, each, 0) for key, each in roots.items()), MOST
+    waiting, room = deque((key, each, 0, key in given) for key, each in roots.items()), MOST
     while waiting:
-        key, value, depth = waiting.popleft()
+        key, value, depth, is_given = waiting.popleft()
         with contextlib.suppress(Exception):  # a user's object may raise anything, and must still be usable
             if sizes is not None and isinstance(value, (dict, list)):
                 sizes[key] = len(value)
-            if isinstance(value, (*SCALARS, PurePath, *DTYPES)):
+            if has_text(value) and not (is_given or key.endswith(_ADDED_NAMES)):
+                found[key] = text_hash(list(value) if is_list(value) else value)
+            elif isinstance(value, (*SCALARS, PurePath, *DTYPES)):
                 found[key] = shortened(scalar(value))
             elif is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value):
                 found[key] = shortened(list(map(scalar, value)))
@@ -68,8 +79,20 @@ def evidence_in(
                 seen[id(value)] = value
                 entries = list(islice(_entries(value).items(), room))
                 room -= len(entries)
-                waiting += [(f"{key}.{name}", each, depth + 1) for name, each in entries if isinstance(name, SCALARS)]
+                is_given &= isinstance(value, (dict, list, tuple)) and not hasattr(value, "_fields")
+                waiting += [(f"{key}.{name}", each, depth + 1, is_given) for name, each in entries if _is_visible(name)]
     return found
+
+
+def has_text(value: Any) -> bool:
+    """Return whether a value is a string or a path, or a list of plain values with one."""
+    items = value if is_list(value) and len(value) <= MOST else [value]
+    is_plain = all(isinstance(each, (*SCALARS, PurePath)) for each in items)
+    return is_plain and any(isinstance(each, (str, PurePath)) and not isinstance(each, Enum) for each in items)
+
+
+def _is_visible(name: Any) -> bool:
+    return isinstance(name, SCALARS) and (name in _ADDED_NAMES or not str(name).startswith("_"))
 
 
 def _entries(value: Any) -> Mapping[Any, Any]:
@@ -90,8 +113,7 @@ def _entries(value: Any) -> Mapping[Any, Any]:
         return {}
     if isinstance(value, FunctionType):
         return _captured(value)
-    attributes = variables_of(type(value)) | attributes_of(value)
-    return {name: each for name, each in attributes.items() if not name.startswith("_")}
+    return variables_of(type(value)) | attributes_of(value)
 
 
 def variables_of(owner: type | ModuleType) -> dict[str, Any]:

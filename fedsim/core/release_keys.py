@@ -11,3 +11,6 @@ UNREADABLE_CHECKPOINTS = "unreadable_checkpoints"
 
 FALSE_EPSILON = "false_epsilon"
 """Key of a summary: why the epsilon that the run has stored does not hold."""
+
+SCRIPTS = "scripts"
+"""Key of a manifest with the user's files that may have started the run. Only format 3 knows which one it was."""

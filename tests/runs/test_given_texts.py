@@ -16,7 +16,7 @@ from fedsim.strategies.fedavg import FedAvg
 
 pytestmark = pytest.mark.usefixtures("signals")
 
-TOKEN = "made-up-token-0d41c7e2a95b8"
+TOKEN = "token-0d41c7e2"
 
 
 @dataclass
