@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fedsim.core.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
-from fedsim.core.release_keys import BEGUN_BY, UNSOUND
+from fedsim.core.release_keys import BEGUN_BY, SCRIPTS, UNSOUND
 from fedsim.formats.attributes_of_2 import has_attributes, record_from_attributes, section_in
 from fedsim.formats.hash_of_2 import hashes_of_2
 from fedsim.formats.renamed import with_todays_names
@@ -106,6 +106,9 @@ def _add_entries(config: Values, manifest: Values) -> None:
     began = release_of(manifest.get(BEGUN_BY, manifest.get("fedsim")))
     if reason := _why_unsound(config, began):
         manifest[UNSOUND] = reason
+    manifest.pop("own_texts", None)  # it had one hash for all strings of a module, which names none of them
+    if not manifest.get("choices") and isinstance(manifest.get("own_code"), Mapping):
+        manifest[SCRIPTS] = list(manifest["own_code"])
     if "files" not in manifest:
         manifest["files"] = _read_files(config, manifest)
     if began < (0, 13) and not manifest.get("own_code"):  # included methods have read the limit without need

@@ -59,6 +59,7 @@ def main(
     table: bool = False,
     columns: str | None = None,
     value: str | None = None,
+    allow_changes: bool = False,
     **options: Unpack[CommandOptions],
 ) -> int:
     """Print the verdict on the runs in ``directories``, and write it to files with all tables and a figure.
@@ -69,7 +70,7 @@ def main(
             ``report.tex``.
         out: folder for the files; default: the folder that contains the runs. If there is no such folder, no files are
             written.
-        target, metric, baseline, better, labels, in_a_row: see :func:`~fedsim.report.make_report`.
+        target, metric, baseline, better, labels, in_a_row, allow_changes: see :func:`~fedsim.report.make_report`.
         html: whether to write ``report.html``, too, a page with all tables and figures.
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
         best: tuned settings, such as ``local.lr``. Only the groups with their best values are reported.
@@ -98,14 +99,15 @@ def main(
 
     has_table = table or (columns, value) != (None, None)
     make = partial(
-        make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row
-    )
+        make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row,
+        allow_changes=allow_changes,
+    )  # fmt: skip
     with printed_at_the_end(output.folder and output.folder / "report.md") as warnings:
         warn = WithTopics(warnings.append)
         groups: Groups = {}
         tried: list[TextTable] = []
         if best:
-            groups, tried = _best(directories, best, warn, by, metric, better, target, in_a_row)
+            groups, tried = _best(directories, best, warn, by, metric, better, target, in_a_row, allow_changes)
         report = make(groups or directories, warn=warn, warnings=warnings, extra_tables=tried)
         if has_table:
             show_table(report, report.table(columns, value=value), format, output.folder, overwrite)
@@ -141,7 +143,7 @@ def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
 
 def _best(
     directories: Sequence[str], keys: Sequence[str], warn: Warn, by: str | None, metric: str | None,
-    better: str | None, target: float | Sequence[float] | None, in_a_row: int | None,
+    better: str | None, target: float | Sequence[float] | None, in_a_row: int | None, allow_changes: bool,
 ) -> tuple[Groups, list[TextTable]]:  # fmt: skip
     """Return the groups with the best values of some settings, and the table of all that were tried."""
     if has_scenarios(directories):
@@ -149,7 +151,7 @@ def _best(
     if study := only_study(directories):
         for line in study.record.warnings:
             warn(line)
-    groups = as_groups(directories, warn)
+    groups = as_groups(directories, warn, allow_changes=allow_changes)
 
     from fedsim.report.choosing import keep_best  # imports torch, which takes seconds
     from fedsim.report.computed.choice import criterion_for

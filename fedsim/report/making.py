@@ -71,6 +71,7 @@ def make_report(
     extra_tables: Sequence[TextTable] = (),
     in_a_row: int | None = None,
     failed: Sequence[str] = (),
+    allow_changes: bool = False,
 ) -> Report:
     """Compare groups of runs. No files are written.
 
@@ -91,6 +92,7 @@ def make_report(
         in_a_row: a target is reached at the first of so many evaluations in a row that are at least as good;
             default: 1.
         failed: see :class:`Report`.
+        allow_changes: average runs although they differ in your code, in its values, or in fedsim's release.
 
     Raises:
         ConfigError: if an argument is wrong, or there are no runs.
@@ -108,7 +110,7 @@ def make_report(
         if not listed and isinstance(only, str | os.PathLike):
             listed = listed_cases([Path(only)], warn=note)
         if not listed:
-            given |= {"baseline": baseline, "labels": labels, "failed": failed}
+            given |= {"baseline": baseline, "labels": labels, "failed": failed, "allow_changes": allow_changes}
             return _report_of_groups(runs, warn=warn, warnings=lines, notes=notes, **given)
         first = next(run for each in listed[0].groups.values() for run in each if isinstance(run, ListedRun))
         record = StoredStudy(first.study).record
@@ -146,11 +148,12 @@ def _report_of_groups(
     notes: Sequence[str] = (),
     extra_tables: Sequence[TextTable] = (),
     rank_by: str = "",
+    allow_changes: bool = False,
 ) -> Report:
     """Return the report of one comparison; arguments as for :func:`make_report`."""
     lines, note = _collector(warnings, warn)
     in_a_row = 1 if in_a_row is None else in_a_row
-    found = as_groups(runs, note)
+    found = as_groups(runs, note, allow_changes=allow_changes)
     groups = relabelled(found, labels)
     if baseline not in groups:  # the label from before the renaming
         baseline = dict(zip(found, groups, strict=True)).get(baseline or "", baseline)

@@ -110,7 +110,7 @@ def test_a_budget_cut_short_and_several_releases_get_one_line_each(tmp_path):
             settings = {"rounds": 100, "time_limit": 300, "lr": lr}
             path = write_run(tmp_path / f"{lr}{seed}", seed=seed, manifest=manifest, **settings)
             (path / "summary.json").write_text('{"stopped": "rounds"}')
-    releases, budget, corrections = make_report(tmp_path).warnings
+    releases, budget, corrections = make_report(tmp_path, allow_changes=True).warnings
     assert "CHANGELOG.md" in corrections
     assert releases.startswith("groups lr=1; lr=2: runs differ in fedsim (0.1.0, 0.2.0), python (3.10, 3.11)")
     assert budget.startswith("groups lr=1; lr=2: rounds=100 ended the run before time_limit=300; set rounds=null")

@@ -138,7 +138,7 @@ FLWR = {"_target_": "fedsim.data.partitions.FlwrDatasets", "partitioner": "their
 def test_foreign_code_is_found_at_any_depth(group: str, settings: dict[str, Any], key: str) -> None:
     config, _ = compose_run([], Path.cwd())
     config["partition"] = FLWR | {"partitioner": "IidPartitioner"}
-    config["problem"]["loss"] = {"_target_": "fedsim.problems.losses.huber"}
+    config["problem"]["loss"] = {"_target_": "fedsim.problems.scoring.losses.huber"}
     reject_foreign_code(Path("run"), config)
     with pytest.raises(fedsim.ConfigError, match=f"its {key} is not part of fedsim .* add --trust"):
         reject_foreign_code(Path("run"), {**config, group: config[group] | settings})

@@ -17,7 +17,7 @@ from fedsim.core.snapshot import Source
 from fedsim.runs import Run
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.provenance.code import strategy_files
-from fedsim.runs.provenance.ingredients import Change, Difference, Ingredients, warn_of_values
+from fedsim.runs.provenance.ingredients import Difference, Ingredients
 from fedsim.sweeps.one_run.inputs import Inputs
 
 
@@ -156,28 +156,21 @@ def with_flags(**flags):
 
 def test_numbers_in_modules_are_compared_and_texts_are_not_stored():
     run = stored(with_flags(words=0))
-    assert Difference(run, planned("strategy._target_=made_of.Ours")).values == {}  # after more constructors
+    assert Difference(run, planned("strategy._target_=made_of.Ours")).program == []  # after more constructors
     flags = {"lr": 0.2, "on": False, "clip": 1, "steps": [*range(19), 0], "new": 1}
     difference = Difference(run, with_flags(**flags, key="other", words=0))
     names = [*(f"args.{name}" for name in flags), "hydra.lr", "scalar", "named.lr"]
-    assert set(difference.values) == {f"made_of.{name}" for name in names}
-    assert (difference.values["made_of.args.lr"], difference.inputs()) == (("0.1", "0.2"), [])
+    changes = {each.name: each for each in difference.program}
+    assert changes.keys() == {f"made_of.{name}" for name in (*names, "args.key")}
+    assert (changes["made_of.args.lr"].text, difference.inputs()) == ("made_of.args.lr 0.1 -> 0.2", [])
     large = stored(with_flags())
     assert "secret" not in json.dumps([run.manifest, large.manifest])
-    assert list(Difference(large, with_flags(words=FLAGS["words"] | {"secret299": 0})).values) == ["made_of.args"]
+    (change,) = Difference(large, with_flags(words=FLAGS["words"] | {"secret299": 0})).program
+    assert change.name == "made_of.args"
 
 
 def test_the_numbers_of_a_class_are_recorded():
     assert '"made_of.Ours.built": "0"' in json.dumps(with_flags().identity)
-
-
-def test_a_value_is_named_once_although_each_run_had_its_own():
-    lines, named = [], set()
-    for before in "12":
-        warn_of_values({"config.start": Change(before, "3")}, named, lines.append)
-    (line,) = lines
-    assert "config.start was 1 and is 3" in line
-    assert "overwrite=true" in line
 
 
 @pytest.mark.parametrize("body", ["step(?)", "x.mul_(?)", "f'{step(?)}'", "'doc'; step(?)", "return '?'", "x = '?'"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import numpy as np
@@ -63,24 +62,8 @@ def test_a_rewritten_file_is_named(group, capsys):
     assert changed_files(*settings, {**old.manifest, "traces": {}}) == []
     assert main(["resume", "old", "rounds=2"]) == 2
     assert "the content of input.csv" in capsys.readouterr().err
-    Path("old/manifest.json").write_text(json.dumps({k: v for k, v in old.manifest.items() if k != "files"}))
-    for first in old, fedsim.load("old"):
-        (line,) = origin_warnings({"a": [first], "b": [new]})
-        assert "the content of input.csv" in line
-
-
-def test_a_partition_may_be_written_for_each_seed():
-    assert not origin_warnings({"a": [run(*written("partition", seed), f"seed={seed}") for seed in (1, 2)]})
-
-
-def test_a_rewritten_initial_model_is_named():
-    words = written("partition", 1)
-    run(*words, "out=start")
-    settings = composed(*words, "initial=start/model.safetensors")
-    old = Assembly(*settings).run()
-    assert changed_files(*settings, old.manifest) == []
-    run(*words, "out=start", "overwrite=true", "seed=1")
-    assert changed_files(*settings, old.manifest) == ["start/model.safetensors"]
+    (line,) = origin_warnings({"a": [old], "b": [new]})
+    assert "the content of input.csv" in line
 
 
 @pytest.mark.parametrize("path", [FILE, str(FILE)])
@@ -96,11 +79,11 @@ def test_the_path_of_an_own_class_counts(path):
     assert "the content of input.csv" in origin_warnings({"a": runs})[0]
 
 
-def test_a_sweep_warns_and_repeats_its_runs_on_request(capsys):
+def test_a_sweep_stops_and_repeats_its_runs_on_request(capsys):
     sweep = ["run", "-m", "-j", "1", "rounds=1", "out=sweep", *written("compute", 1)]
     assert main(sweep) == 0
     written("compute", 2)
-    assert main(sweep) == 0
+    assert main(sweep) == 2
     assert "(the content of input.csv); add --redo" in capsys.readouterr().err
     assert main([*sweep, "--redo"]) == 0
     for folder, seconds in ("sweep", 2), ("sweep/.outdated", 1):

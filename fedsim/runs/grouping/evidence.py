@@ -1,7 +1,7 @@
-"""Divides runs with equal settings by their evidence, see :mod:`fedsim.core.evidence`.
+"""Divides runs with equal settings by their programs, see :mod:`fedsim.runs.provenance.program`.
 
-Runs that differ in a value are other groups, unless their seeds are distinct and the value differs in every one of
-them, as their folder does.
+Runs that differ in code or release are other groups. So are those that differ in a value, unless their seeds are
+distinct and the value differs in every one of them, as their folder does. Allowed changes divide no runs.
 """
 
 from __future__ import annotations
@@ -12,9 +12,17 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedsim.core.text_hashes import is_text_hash
 from fedsim.runs.grouping.folds import run_key
+from fedsim.runs.provenance.program import UNSET, Allowed, release_of, shared_code, shared_values
 from fedsim.runs.results import Run
 from fedsim.runs.settings import is_within, record_of
+
+ALLOWS_CHANGES = "allows_changes"
+"""Key in ``Run.in_memory``: whether the report averages the run with those of other programs."""
+
+_CODE = "code of "
+"""Precedes the name of a file or a definition among the keys of the evidence."""
 
 
 class Evidence(NamedTuple):
@@ -35,13 +43,43 @@ def add_evidence(settings: Sequence[dict[str, Any]], evidence: Sequence[Evidence
     for own, each in zip(settings, evidence, strict=True):
         alike[json.dumps(own, sort_keys=True, default=str)].append(each)
         of_run[each.run].append(own)
-    groups = [group for runs in alike.values() for group in _divided(runs, [])]
+    folders: dict[Path | None, Allowed] = {}
+    groups = [group for runs in alike.values() for group in _divided(_with_programs(runs, folders), [])]
     dividing = dict.fromkeys(key for _, keys in groups for key in keys)
+    numbers: dict[str, dict[str, str]] = defaultdict(dict)
     for runs, _ in groups:  # also those that a key has not divided, so that all labels have the same keys
         known = {key: [each.values[key] for each in runs if key in each.values] for key in dividing}
         shared = {key: values[0] for key, values in known.items() if len(set(map(repr, values))) == 1}
+        for key in [key for key, value in shared.items() if is_text_hash(value) or key.startswith(_CODE)]:
+            shared[key] = numbers[key].setdefault(shared[key], f"#{len(numbers[key]) + 1}")  # a hash says nothing
         for own in (own for each in runs for own in of_run[each.run]):
-            own.update(shared)
+            own.update({key.removeprefix(_CODE): value for key, value in shared.items()})
+
+
+def _with_programs(runs: Sequence[Evidence], folders: dict[Path | None, Allowed]) -> list[Evidence]:
+    """Return the evidence of runs with equal settings, with their code, releases and the values in their modules.
+
+    Each value is replaced by the one that stands for all that the run's folder has allowed.
+    """
+    identities = [each.run.manifest for each in runs]
+    versions = shared_code([each.run for each in runs])
+    found, first_strings = [], dict[tuple[Allowed, str], str]()
+    for each, values, code in zip(runs, shared_values(identities), versions, strict=True):
+        if each.run.in_memory.get(ALLOWS_CHANGES):
+            found.append(each._replace(values={key: each.values[key] for key in each.certain if key in each.values}))
+            continue
+        allowed = Allowed.of(each.run, folders)
+        certain = {_CODE + name: allowed.newest(name, version) for name, version in code.items()}
+        certain["fedsim"] = allowed.newest("fedsim", release_of(each.run.manifest))
+        program: dict[str, Any] = {}
+        for name in [name for name in values | dict.fromkeys(allowed.names()) if name not in allowed.uncounted]:
+            value = values.get(name, UNSET)
+            if name in allowed.strings:
+                value = first_strings.setdefault((allowed, name), value)
+            if name not in code and name != "fedsim" and (value := allowed.newest(name, value)) != UNSET:
+                program[name] = value
+        found.append(each._replace(values=each.values | program | certain, certain={*each.certain, *certain}))
+    return found
 
 
 def differing(runs: Sequence[Evidence]) -> dict[str, list[str | None]]:
@@ -63,15 +101,9 @@ def without_copies(columns: dict[str, list[str | None]]) -> list[str]:
 
 
 def without_outputs(columns: dict[str, list[str | None]], runs: Sequence[Run]) -> dict[str, list[str | None]]:
-    """Return the columns without each run's own folder, and without the results that earlier runs had stored."""
-    folders = [Path(str(run.config.get("out"))) for run in runs]
+    """Return the columns without the results that earlier runs had stored."""
     grown = {key for run in runs for key in record_of(run.manifest).grown}
-    return {
-        key: column
-        for key, column in columns.items()
-        if [Path(str(each).strip("'\"")) for each in column] != folders
-        and not (is_within(key, grown) and {None, "[]"} & {*column})
-    }
+    return {key: column for key, column in columns.items() if not (is_within(key, grown) and {None, "[]"} & {*column})}
 
 
 def _divided(runs: Sequence[Evidence], keys: list[str]) -> Iterator[tuple[Sequence[Evidence], list[str]]]:

@@ -17,6 +17,7 @@ import math
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +29,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.name_lists import shortened
 from fedsim.core.warning_kinds import about, with_plain_texts
 from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
-from fedsim.runs.grouping.evidence import Evidence, differing, without_copies, without_outputs
+from fedsim.runs.grouping.evidence import ALLOWS_CHANGES, Evidence, differing, without_copies, without_outputs
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.grouping.group_list import Groups as Groups
 from fedsim.runs.grouping.group_list import ListedRun, StudyRun
@@ -91,7 +92,9 @@ def over_seeds(values: Sequence[float]) -> Interval:
     return Interval(float(mean), float(half), len(values))
 
 
-def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -> dict[str, list[Run]]:
+def as_groups(
+    runs: Runs, warn: Warn = print_warning, unfinished: bool = True, allow_changes: bool = False
+) -> dict[str, list[Run]]:
     """Load runs and put them into groups.
 
     Args:
@@ -100,6 +103,7 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
         warn: receives a line about each run that is left out, and about runs that are not comparable, see
             :func:`group`.
         unfinished: whether to include unfinished runs.
+        allow_changes: whether runs of different programs may be in one group.
 
     Raises:
         ConfigError: if a directory does not exist, or there is no run.
@@ -109,7 +113,10 @@ def as_groups(runs: Runs, warn: Warn = print_warning, unfinished: bool = True) -
     def load(given: Source | Iterable[Source]) -> list[Run]:
         sources = _as_list(given)
         folders = [contents_of(Path(each), warn) for each in sources if not isinstance(each, Run)]
-        return [each for each in sources if isinstance(each, Run)] + runs_in(folders, warn, unfinished)
+        loaded = [each for each in sources if isinstance(each, Run)] + runs_in(folders, warn, unfinished)
+        if allow_changes:
+            return [replace(run, in_memory={**run.in_memory, ALLOWS_CHANGES: True}) for run in loaded]
+        return loaded
 
     if isinstance(runs, Mapping):
         groups = {str(label): loaded for label, sources in runs.items() if (loaded := load(sources))}
@@ -146,8 +153,8 @@ def _groups_of_runs(runs: Sequence[Run], warn: Warn) -> dict[str, list[Run]]:
 def group(runs: Iterable[Run], warn: Warn = print_warning) -> dict[str, list[Run]]:
     """Put runs that differ only in their seed into groups, sorted by label, with references last.
 
-    Each unfinished run is a separate group. Of several runs with the same settings and seed, only the first is kept.
-    Runs from Python can differ in more than their settings show, so those with other results form a further group.
+    Each unfinished run is a separate group. Of several runs with the same settings, seed and results, only the first
+    is kept. Those with other results form a further group.
 
     Args:
         runs: the runs, whose metrics must be readable.
@@ -200,9 +207,7 @@ def _without_repetitions(runs: Sequence[Run], keys: Mapping[Run, str], warn: War
             by_key.setdefault((keys[run], len(twins)), []).append(run)
             twins.append(run)
         else:
-            hashes = _different_hashes(twin, run)
-            remark = f", though they differ in {' and '.join(hashes)}" if hashes else ""
-            warn(f"same configuration and seed {run.seed} twice: {twin.path} kept, {run.path} left out{remark}")
+            warn(f"same configuration and seed {run.seed} twice: {twin.path} kept, {run.path} left out")
     return by_key
 
 
@@ -238,16 +243,12 @@ def _averaged_differences(groups: Groups, compared: _Compared) -> list[str]:
     ]
 
 
-def _different_hashes(first: Run, second: Run) -> list[str]:
-    hashes = (DATA_HASH, "model_sha256", "events_sha256")
-    return [name for name in hashes if first.manifest.get(name) != second.manifest.get(name)]
-
-
 def _is_repetition(first: Run, second: Run) -> bool:
     """Return whether two runs with the same settings and seed are the same. Objects may hide a difference."""
-    if is_command(first.config) and is_command(second.config):
-        return True
-    return not _different_hashes(first, second) and first.history.equals(second.history)
+    hashes = (DATA_HASH, "model_sha256", "events_sha256")
+    return all(first.manifest.get(name) == second.manifest.get(name) for name in hashes) and first.history.equals(
+        second.history
+    )
 
 
 def relabelled(groups: Groups, labels: Labels | None) -> dict[str, Sequence[Run]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import combinations, product, starmap
+from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
@@ -15,6 +16,7 @@ from fedsim.core.warning_kinds import Warned, about
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH
+from fedsim.runs.provenance.program import Allowed, shared_values
 from fedsim.runs.provenance.stored_files import (
     STRATEGIES,
     CodeVersion,
@@ -46,6 +48,9 @@ def origin_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
         if hashes := _different_data(runs):
             line = f"group {label}: runs differ in data, not only in the seed ({', '.join(sorted(hashes))})"
             warnings.append(Warned(line, "different data within a group"))
+        if names := _different_values(runs):
+            line = f"group {label}: runs are averaged as seeds, though they differ in {shortened(names)}"
+            warnings.append(Warned(line, "different values within a group"))
     for name, commits in _versions_of(all_runs, "hub_commit", "model.name", "model.revision").items():
         warnings.append(f"runs differ in the hub's commit of {name} ({commits}); set model.revision to one commit")
     warnings += _rewritten(all_runs)
@@ -65,6 +70,8 @@ def release_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
             if begun_by := run.manifest.get(BEGUN_BY):
                 verb = "finished" if run.finished else "continued"
                 labels[f"a run was begun by fedsim {begun_by}, and {verb} by fedsim {release}"][label] = None
+            elif changes := run.manifest.get("changed_on_resume"):
+                labels[f"a run was resumed after changes ({'; '.join(map(str, changes))})"][label] = None
             if (begun_by or release) not in (None, __version__):
                 earlier[label] = None
     if earlier:
@@ -120,6 +127,14 @@ def _difference_line(texts: Mapping[str, str], within: Mapping[str, Sequence[str
     labels = list(dict.fromkeys(label for name in texts for label in within.get(name, ())))
     subject = f"{named_groups(labels)}: runs" if labels else "groups"
     return Warned(f"{subject} differ in {', '.join(texts.values())}", f"different {', '.join(texts)}")
+
+
+def _different_values(runs: Sequence[Run]) -> list[str]:
+    """Return the names of the values in the user's modules in which some runs differ."""
+    first, *others = shared_values([run.manifest for run in runs])
+    names = dict.fromkeys(name for own in others for name in first | own if own.get(name) != first.get(name))
+    folders: dict[Path | None, Allowed] = {}
+    return [name for name in names if not any(name in Allowed.of(run, folders).uncounted for run in runs)]
 
 
 def _different_data(runs: Sequence[Run]) -> set[str]:

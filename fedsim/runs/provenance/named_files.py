@@ -39,7 +39,9 @@ def file_entries(config: Mapping[str, Any], parts: Iterable[Any]) -> dict[str, d
 def _files_of(config: Mapping[str, Any], part: Any) -> Iterator[tuple[str, str, Any]]:
     """Yield the key, the hash and the path, if it is known, of each file of a part."""
     group = next((name for name, base in READERS.items() if isinstance(part, base)), None)
-    path = group and (find_setting(config, f"{group}.path") or getattr(part, "path", None))
+    path = group and find_setting(config, f"{group}.path")
+    if group and not isinstance(path, str):  # of a `Path` that a user's class gets, the settings have only the type
+        path = getattr(part, "path", None)
     if isinstance(getattr(part, "sha256", None), str):
         yield type(part).__name__, part.sha256, path or getattr(part, "teacher", None)
     elif isinstance(path, str | Path) and os.path.isfile(file := os.path.expanduser(path)):

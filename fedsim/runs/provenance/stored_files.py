@@ -18,10 +18,10 @@ PATHS = "own_paths"
 """Key of an identity with the path of each of the user's files, relative to the working folder."""
 
 VALUES = "own_values"
-"""Key of a command's identity with the numbers in each of the user's modules after its import."""
+"""Key of an identity with the numbers in each of the user's modules, by file and dotted name."""
 
 TEXT_HASHES = "own_texts"
-"""As ``VALUES``, with one hash for the strings of each module; ``mixed`` after a resume with others."""
+"""As ``VALUES``, with a short hash of each string."""
 
 
 STRATEGIES = "strategies"
