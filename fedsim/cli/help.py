@@ -53,8 +53,8 @@ FLAGS = """\
 flags
   -m, --multirun        run every combination of comma-separated values: seed=0,1,2 strategy=fedavg,fedbuff
   -j, --jobs N          runs of a sweep at a time; default one per core
-  --allow-changes       continue stopped runs of a sweep although code or versions have changed since
-  --redo                repeat the runs of a sweep whose files you have edited since
+  --allow-changes       keep a sweep's runs although code, values in your modules or versions have changed
+  --redo                move such runs to .outdated, and train them again
   --dry-run             say which runs a sweep would make, and change nothing
   --cfg job             print the composed configuration and stop
   -sc install=bash      print the tab completion script: eval "$(fedsim -sc install=bash)"

@@ -10,7 +10,9 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.runs import Run, is_complete, load, load_unfinished, print_warning
 from fedsim.runs.loading import MARKER
-from fedsim.runs.provenance.ingredients import Difference, warn_of_values
+from fedsim.runs.provenance.code.second_import import varying_names
+from fedsim.runs.provenance.ingredients import Difference
+from fedsim.runs.provenance.program import named
 from fedsim.runs.storage.directory import InUseError, check_free, in_use, resume_command
 from fedsim.sweeps.one_run.inputs import Planned
 from fedsim.sweeps.one_run.members import Action
@@ -46,7 +48,6 @@ def action_for_run(assembly: Assembly) -> Action:
     difference = Difference(stored, Planned.of(assembly))
     if objection := _objection(stored, difference):
         raise ConfigError(f"{refusal}; its run {objection.text}; {_advice(stored, path, objection)}")
-    warn_of_values(difference.values)
     if stored.finished:
         return Action.SKIP
     if assembly.strategy.no_checkpoint_reason is not None:
@@ -64,6 +65,10 @@ def _objection(stored: Run, difference: Difference) -> _Objection | None:
     changed = "; ".join(difference.texts())
     if changed and not difference.only_processor:
         return _Objection(f"was made with other code or versions ({changed})", needs_flag=True)
+    values = [each for each in difference.program if each.is_value]
+    varying = varying_names(values)
+    if values := [each for each in values if each.name not in varying]:
+        return _Objection(f"was made with other values ({named(values)})", needs_flag=True)
     if changed and not stored.finished:  # the spare jobs of an array may get any node
         text = f"was started on another processor ({changed}), which Slurm's --constraint can request"
         return _Objection(text, needs_flag=True)

@@ -8,12 +8,10 @@ from collections.abc import Iterator, Mapping
 
 from fedsim.core.errors import ConfigError
 
-_OF_BOTH = {"--allow-changes": "allow_changes=True", "--jobs": "jobs="}
-
-OF_SWEEP = _OF_BOTH | {"--redo": "redo=True"}
+OF_SWEEP = {"--allow-changes": "allow_changes=True", "--redo": "redo=True", "--jobs": "jobs="}
 """The arguments of :func:`fedsim.sweep`, by their form on the command line."""
 
-OF_COMPARE = _OF_BOTH | {
+OF_COMPARE = OF_SWEEP | {
     "overwrite=true": 'compare(study, "overwrite=true")',
     "--better": "the key better of the study",
     "--out": "out=",

@@ -11,14 +11,14 @@ from fedsim.core.shell import quoted
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook
-from fedsim.runs.provenance.code.module_values import naming_assignments
+from fedsim.runs.provenance.code.module_values import called_by_script
 from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.definition.values import plain, value_text
-from fedsim.studies.running.launch import without_main_script
 from fedsim.sweeps.checking.forecast import Forecast
 from fedsim.sweeps.command import dry_sweep, run_sweep
+from fedsim.sweeps.forking.processes import without_main_script
 from fedsim.tables import RunList
 
 
@@ -27,7 +27,7 @@ def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[True], **more: An
 @overload
 def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[False] = False, **more: Any) -> RunList: ...
 @one_version()
-@naming_assignments()
+@called_by_script()
 def sweep(
     *settings: str | Mapping[str, Any],
     jobs: int | None = None,
@@ -47,8 +47,9 @@ def sweep(
             must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
             ``data`` may be a :class:`~fedsim.Dataset`.
         jobs: number of runs at a time; default: one per core.
-        allow_changes: continue stopped runs although code or versions have changed.
-        redo: set aside the runs for which your code or a file such as a partition has changed, and make them again.
+        allow_changes: keep the runs of another program: other code, other values in your modules, or another release
+            of fedsim. Also continue stopped runs although versions of libraries have changed.
+        redo: set aside the runs of another program or of other data, and make them again.
         dry_run: check the settings, print which runs would be made and why, and return this. Nothing is changed.
         more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
 

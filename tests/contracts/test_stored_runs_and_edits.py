@@ -73,7 +73,11 @@ def as_new_process():
 
 def study():
     content = {"settings": SETTINGS, "budget": {"rounds": 4}, "seeds": [0], "methods": {"Ours": {}}}
-    return len(fedsim.compare(content, HERE, out="study").failed)
+    try:
+        return len(fedsim.compare(content, HERE, out="study").failed)
+    except fedsim.ConfigError as error:
+        print(error, file=sys.stderr)
+        return 2
 
 
 def returned_by_a_node():
@@ -81,7 +85,7 @@ def returned_by_a_node():
     run, inputs = ClusterRun(Path("returned"), *compose_run(WORDS, Path.cwd())), Inputs()
     ended = node_run.Ended(files=node_run.read_files(Path("complete/run")))
     try:
-        node_run._compare(run.job(inputs, False), ended, fedsim.load("complete/run").manifest, None)
+        node_run._compare(run.job(inputs, False), fedsim.load("complete/run").manifest)
     except fedsim.ConfigError as error:
         print(error, file=sys.stderr)
         return 2
@@ -101,9 +105,8 @@ COMMANDS = {
 
 # What each of the commands does, in their order.
 NOTHING = "accept accept accept accept accept accept accept accept"
-INPUT = "refuse refuse refuse refuse warn repeat repeat refuse"
-DATA = "refuse refuse refuse refuse refuse repeat repeat refuse"
-VALUE = "warn warn warn warn warn warn warn accept"
+INPUT = "refuse refuse refuse refuse refuse repeat repeat refuse"
+VALUE = "refuse refuse refuse refuse refuse repeat refuse accept"
 VERSION = "refuse refuse refuse refuse warn warn warn accept"
 PROCESSOR = "refuse refuse refuse accept warn warn warn accept"
 
@@ -113,10 +116,10 @@ EDITS = {
     "import": (lambda: replace("crossed_config.py", "1.0", "0.5"), "crossed_config.py", INPUT),
     "importlib": (lambda: replace("crossed_late.py", "0.9", "0.5"), "crossed_late.py", INPUT),
     "deleted": (lambda: Path("crossed_late.py").unlink(), "crossed_late.py", INPUT),
-    "value": (lambda: replace("flags.json", "1.0", "0.5"), "FLAGS.factor was 1.0 and is 0.5", VALUE),
-    "text": (lambda: replace("flags.json", "secret", "other"), "crossed_config", NOTHING),
+    "value": (lambda: replace("flags.json", "1.0", "0.5"), "crossed_config.FLAGS.factor", VALUE),
+    "text": (lambda: replace("flags.json", "secret", "other"), "crossed_config.FLAGS.password", VALUE),
     "named file": (lambda: replace("split.json", "1], [2,", "1, 2], ["), "split.json", INPUT),
-    "data": (lambda: write_data(2), " data", DATA),
+    "data": (lambda: write_data(2), " data", INPUT),
     "upgrade": (lambda: made_with(python="3.0"), "python 3.0", VERSION),
     "processor": (lambda: made_with(machine="abacus"), "abacus", PROCESSOR),
 }
@@ -163,3 +166,4 @@ def test_what_a_command_does_after_an_edit(edit, command, stored, tmp_path, monk
         done = "warn" if name in said else "accept"
     assert done == dict(zip(COMMANDS, policy.split(), strict=True))[command], said
     assert done == "accept" or name in said
+    assert "secret" not in said

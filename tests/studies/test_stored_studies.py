@@ -61,9 +61,9 @@ def test_a_stopped_study_goes_on_in_its_folders(name: str) -> None:
 def test_a_stopped_sweep_goes_on_and_is_not_advised_to_overwrite(capsys: pytest.CaptureFixture[str]) -> None:
     copy("0.13.0", "sweep")
     words = ["run", "-m", *SWEEP_OF_13.split(), "strategy.buffer_size=2"]
-    assert main(words) == main([*words, "local.lr=0.3"]) == 2
+    assert main(words) == main([*words, "local.lr=0.3", "--allow-changes"]) == 2
     errors = capsys.readouterr().err
-    assert "add --allow-changes" in errors
+    assert "or --allow-changes" in errors
     assert "has a run with other settings" in errors
     assert "overwrite" not in errors
     assert "delete" not in errors
@@ -78,8 +78,8 @@ def test_a_sweep_offers_redo_for_a_run_that_cannot_be_resumed(capsys: pytest.Cap
     assert main([*words, "--allow-changes"]) == 2
     assert "cannot be resumed by this release of fedsim; to start it again, add --redo" in capsys.readouterr().err
     assert main([*words, "--redo"]) == 0
-    assert models(Path("sweep")).keys() - before.keys() == {Path("sweep/seed1/model.safetensors")}
-    assert before.items() < models(Path("sweep")).items()
+    assert [run.manifest["fedsim"] for run in fedsim.load("sweep")] == [fedsim.__version__] * 2
+    assert len(models(Path("sweep/.outdated"))) == len(before) == 1
     assert Path("sweep/.outdated/sweep_1/seed1/checkpoint").is_dir()
 
 

@@ -126,12 +126,12 @@ def test_a_member_that_fails_or_dies_takes_no_other_down_and_the_rest_is_not_run
     well = {seed: folder / f"sweep/how-well_seed{seed}" for seed in (0, 1)}
     before = {seed: (manifest(path), path.stat().st_mtime_ns) for seed, path in well.items()}
 
-    # Mended: the strategy has other code now. Complete runs are kept with a warning, others only resumed if told to.
+    # Mended: the strategy has other code now. Its runs are only kept and resumed if the user says so.
     (folder / "faulty.py").write_text(FAULTY.replace("1 / 0", "pass").replace("os.kill", "(lambda *_: 0)"))
     assert main(sweep) == 2
     said = capsys.readouterr().err
-    assert "how-raises_seed0: code or versions have changed since it was started (the code of faulty.py);" in said
-    assert "add --allow-changes" in said
+    assert "has 2 runs of another program (the code of faulty.py);" in said
+    assert "or --allow-changes" in said
     assert main([*sweep, "--allow-changes"]) == 0
     outcome = capsys.readouterr()
     assert "6 runs in sweep (2 were complete already)" in outcome.out

@@ -21,20 +21,19 @@ from fedsim.runs.parts import objects_of
 from fedsim.runs.provenance.code.given_code import is_given
 from fedsim.runs.provenance.identity import identify, stored_sha256
 from fedsim.runs.provenance.ingredients import THE_DATA, Difference, State
+from fedsim.runs.provenance.program import STRING, named
 from fedsim.runs.provenance.stored_files import entry_of
 from fedsim.runs.provenance.traits import model_traits
 from fedsim.runs.results import read_mapping
 from fedsim.runs.storage.directory import FROM_BASE
 from fedsim.studies.advice import OF_COMPARE, with_python_forms
 from fedsim.studies.planning.plan import PlannedRun
+from fedsim.sweeps.one_run.folder_program import FolderProgram
 from fedsim.sweeps.one_run.inputs import Inputs, Planned
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
-OTHER_STRINGS = with_python_forms("if these do not affect the results, add --allow-changes", OF_COMPARE)
-"""The end of the only reason of :func:`why_not_copied` that the user can overrule."""
 
-
-def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs, allow_changes: bool) -> str:
+def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs, program: FolderProgram) -> str:
     """Return why a stored run cannot stand for a planned one, apart from their settings; empty if it can."""
     assert stored.path is not None
     if stored.manifest.get("changed_on_resume"):
@@ -42,7 +41,8 @@ def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs, allow_changes: 
     try:
         # Without a path, the planned run does not adopt the kernel of the stored one.
         difference = Difference(replace(stored, path=None), _ingredients(run, stored, inputs))
-        changed = [*difference.texts(), *(f"the value of {name}" for name in difference.values)]
+        values = program.objections(each for each in difference.program if each.is_value)
+        changed = [*difference.texts(), *(each.text for each in values if each.kind != STRING)]
         changed += [name for name, state in difference.code.items() if state is State.UNKNOWN and is_given(name)]
         if difference.has_other_data or difference.draws_other_data:
             changed.append(THE_DATA)
@@ -55,8 +55,10 @@ def why_not_copied(stored: Run, run: PlannedRun, inputs: Inputs, allow_changes: 
         read_mapping(stored.path / "summary.json")
         if stored.finished and not (stored.path / "model.safetensors").exists():
             return "they lack their model"
-        if difference.other_strings and not allow_changes:
-            return f"strings in {', '.join(difference.other_strings)} have changed; {OTHER_STRINGS}"
+        if values and not program.allow_changes:
+            how = with_python_forms("if this affects no result, add --allow-changes", OF_COMPARE)
+            return f"their program differs ({named(values)}); {how}"
+        program.allow(values)
     except Exception as error:  # the files may have any content, and the user's code may fail for one seed
         return f"they cannot be checked ({error_text(error)})"
     return ""

@@ -19,7 +19,7 @@ from fedsim.runs.settings import flat_settings
 from fedsim.runs.storage.checkpoint import is_intact
 from fedsim.runs.storage.directory import FROM_BASE
 from fedsim.studies.planning.plan import PlannedRun
-from fedsim.studies.reuse.copies import OTHER_STRINGS, copy_run, why_not_copied
+from fedsim.studies.reuse.copies import copy_run, why_not_copied
 from fedsim.studies.reuse.kept_states import release_states
 from fedsim.studies.reuse.run_cache import RunCache
 from fedsim.sweeps.one_run.outdated import is_written
@@ -47,13 +47,6 @@ def continue_shorter(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCa
         print_warning(f"{folder.name}: {count} of {len(runs)} runs start again: {not_continued(obstacle)}")
 
 
-def announce_other_strings(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache) -> None:
-    """Say ahead of a stage that its runs would continue with ``--allow-changes``, since the tuning may take hours."""
-    for obstacle in sorted({each.obstacle for each in shorter_runs(runs, folder, cache).values()}):
-        if obstacle.endswith(OTHER_STRINGS):
-            print_warning(f"{folder.name}: {not_continued(obstacle)}")
-
-
 def not_continued(obstacle: str) -> str:
     """Return the reason why runs start from the beginning."""
     return f"shorter runs cannot be continued, because {obstacle}"
@@ -70,7 +63,7 @@ def shorter_runs(runs: Mapping[Path, PlannedRun], folder: Path, cache: RunCache)
         for source in sorted(shorter, key=lambda each: (-each.config[budget], _is_copy(each))):
             obstacle = (
                 _obstacle(source, run, budget)
-                or why_not_copied(source, run, cache.inputs, cache.allow_changes)
+                or why_not_copied(source, run, cache.inputs, cache.program)
                 or _lack(source)
             )
             if not obstacle:

@@ -64,7 +64,7 @@ class ClusterLaunch:
         with connection:
             for run in waiting:
                 index.add(run.path.name, run.config, run.choices, "waiting")
-            runner = MemberRunner(self.allow_changes, verbose=self.verbose, pause=pause, offers_redo=False)
+            runner = MemberRunner(self.allow_changes, verbose=self.verbose, pause=pause)
             runner.keeping_states = keeping_states(runs, folder)
             cluster = ClusterRuns(runner, index, inputs, self.jobs, restarts=True)
             cluster.run(waiting)

@@ -36,11 +36,12 @@ from fedsim.sweeps.checking.forecast import (
     intent_of,
     unused_folder,
 )
+from fedsim.sweeps.one_run.folder_program import FolderProgram
 from fedsim.sweeps.one_run.members import MemberRunner
 
 
 def dry_study(
-    plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool, bases: Sequence[Path]
+    plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool, redo: bool, bases: Sequence[Path]
 ) -> Forecast:
     """Print and return what a study would do.
 
@@ -48,8 +49,8 @@ def dry_study(
         ConfigError: if the study would refuse to continue one of its runs.
     """
     folder = given_folder or unused_folder()
-    stages = Stages(plan, folder, launch, allow_changes, bases)
-    stages.cache = cache = DryCache(plan, folder, allow_changes, bases)
+    cache = DryCache(plan, FolderProgram(folder, allow_changes, redo, is_dry=True), bases)
+    stages = Stages(plan, folder, launch, cache, bases)
     if others := other_versions(folder, job_versions(cache.versions())):
         print_warning(f"{conflict_text(folder, others)}; this one would wait, and repeat that job's later runs, too")
         cache.waits = True
@@ -57,8 +58,11 @@ def dry_study(
     foreseen = stages.planner.foresee()
     stages.print_held(has_report=False)
     pruned = {folder / run for each in foreseen.methods for run in each.pruned}
-    found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, stages, cache, pruned))
+    runner = MemberRunner(allow_changes or isinstance(launch, ClusterLaunch))
+    found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, runner, cache, pruned))
     intents = {name: found[folder / name] for name in foreseen.runs}
+    if plan.rerun or any(each.action != REUSE for each in intents.values()):
+        cache.check_before_training()
     for name in begun.tuning.at_pause & {run for each in foreseen.methods for run in each.prunable}:
         action, reason, status = intents[name]
         if action != REUSE:
@@ -75,11 +79,10 @@ def dry_study(
 
 
 def _intents(
-    stage: StageRuns, stages: Stages, cache: DryCache, pruned: Collection[Path]
+    stage: StageRuns, runner: MemberRunner, cache: DryCache, pruned: Collection[Path]
 ) -> Iterator[tuple[Path, Intent]]:
     """Yield the intent for each run of a stage, by the checks of its launcher."""
-    on_cluster, runs = isinstance(stages.launch, ClusterLaunch), stage.placed()
-    runner = MemberRunner(stages.allow_changes or on_cluster, offers_redo=False)
+    runs = stage.placed()
     doubts, shorter = list[str](), shorter_runs(runs, stage.folder, cache)
     copied = {path for path, obstacle in cache.of_base.items() if not obstacle}
     statuses = statuses_of(filter(None, map(cache.location, runs.keys() - copied)))

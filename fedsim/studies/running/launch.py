@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from types import ModuleType
 
 from hydra.core.plugins import Plugins
 from hydra.types import HydraContext, RunMode
@@ -26,6 +23,7 @@ from fedsim.studies.reuse.kept_states import keeping_states
 from fedsim.sweeps.checking.checks import RunChecks, print_alike_once
 from fedsim.sweeps.checking.other_seeds import OtherSeeds
 from fedsim.sweeps.command import compose_sweep, plugin_settings, runs_here
+from fedsim.sweeps.forking.processes import without_main_script
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.loader import SweepConfigLoader
@@ -74,7 +72,7 @@ class Launch:
             config.hydra.sweep.dir = parse([in_folder])[0].value()
             config.hydra.sweeper.params = dict.fromkeys(columns, "")
         paths = folders_of(runs, folder)
-        runner = MemberRunner(self._allow_changes, verbose=self._verbose, pause=pause, offers_redo=False)
+        runner = MemberRunner(self._allow_changes, verbose=self._verbose, pause=pause)
         runner.keeping_states = keeping_states(runs, folder)
         checks = RunChecks()
         runner.final_runs = self.final_runs if folder.name == TUNING and pause is None else 0
@@ -97,17 +95,6 @@ class Launch:
                     launcher.composer = self.plan.composer
                     launcher.seeds = OtherSeeds(self.plan.checked)
             launcher.launch(overrides, initial_job_idx=0)
-
-
-@contextlib.contextmanager
-def without_main_script() -> Iterator[None]:
-    """Within the block, new processes do not import the user's script, which would start the same sweep again."""
-    script = sys.modules["__main__"]
-    sys.modules["__main__"] = ModuleType("__main__")
-    try:
-        yield
-    finally:
-        sys.modules["__main__"] = script
 
 
 def folders_of(runs: Sequence[PlannedRun], folder: Path) -> dict[str, Path]:

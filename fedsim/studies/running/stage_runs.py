@@ -82,7 +82,7 @@ class StageRuns:
     def place(self, runs: Sequence[PlannedRun]) -> None:
         """Choose the folders of those runs that have none yet."""
         if new := [each for each in runs if each.name not in self._placed]:
-            for run, path in zip(new, self._cache.folders_for(new, self.folder, self._warn), strict=True):
+            for run, path in zip(new, self._cache.folders_for(new, self.folder), strict=True):
                 self._placed[run.name] = run._replace(name=path.name, has_folder=True)
                 if run.config["overwrite"] and (stamp := result_stamp(path)):
                     self.replaced.setdefault(f"{self.folder.name}/{path.name}", stamp)
@@ -123,14 +123,6 @@ class StageRuns:
                 f"{stage}: {describe(late)}, which changed during the study or differs on another machine; run the "
                 "study again"
             )
-        if others := [self._results[path.name] for path, each in differences.items() if each.has_other_fedsim]:
-            versions = ", ".join(dict.fromkeys(str(run.manifest.get("fedsim")) for run in others))
-            line = (
-                f"{stage}: {len(others)} of {len(self._results)} runs were made with other code of fedsim ({versions})"
-            )
-            if any("own_code" not in run.manifest for run in others):
-                line += ", and changes to your files cannot be detected"
-            self._warn(f"{line}; to repeat all runs, give another out")
 
     def _make(self, runs: Sequence[PlannedRun], **options: Pause) -> None:
         """Launch runs. After a signal or a full disk the study ends, because it must not submit further jobs."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,7 +30,6 @@ from fedsim.studies.folder.given_file import GivenStudy
 from fedsim.studies.folder.labels import with_labels
 from fedsim.studies.folder.result import FINAL, TUNING, StudyResult
 from fedsim.studies.planning.plan import Plan, PlannedRun
-from fedsim.studies.reuse.longer import announce_other_strings
 from fedsim.studies.reuse.run_cache import RunCache
 from fedsim.studies.running.planner import Planner, chosen_values, final_runs
 from fedsim.studies.running.stage_runs import Launcher as Launcher
@@ -53,15 +51,10 @@ class Beginning(NamedTuple):
 
 
 class Stages:
-    """Runs the two stages of a study, and collects their warnings and failures.
+    """Runs the two stages of a study, and collects their warnings and failures. ``cache`` has its stored runs."""
 
-    Runs are made again if the user's files have changed since. With ``allow_changes`` they are kept, with a warning.
-    """
-
-    def __init__(
-        self, plan: Plan, folder: Path, launch: Launcher, allow_changes: bool = False, bases: Sequence[Path] = ()
-    ) -> None:
-        self.allow_changes, self._bases = allow_changes, bases
+    def __init__(self, plan: Plan, folder: Path, launch: Launcher, cache: RunCache, bases: Sequence[Path] = ()) -> None:
+        self.cache, self._bases = cache, bases
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
         self.warnings = [line for line in plan.printed if line not in plan.notes]
         self.failed: list[str] = []
@@ -70,11 +63,6 @@ class Stages:
         self._has_launched = False
         self._held: list[str] = []
         """The warnings that wait for the end of a stage, when others of their kind can be counted."""
-
-    @cached_property
-    def cache(self) -> RunCache:
-        """The inputs of the study, and its stored runs."""
-        return RunCache(self.plan, self.folder, self.allow_changes, self._bases)
 
     def _warn(self, line: str) -> None:
         line = with_python_forms(line, OF_COMPARE)
@@ -127,14 +115,14 @@ class Stages:
     def _run(self, given: GivenStudy | None) -> StudyResult:
         study, record, caveats, tuning_runs, final = self.begin()
         self.print_held()
-        record.write(self.folder)  # a study that is stopped may have results, too
         foreseen = self.planner.foresee()
+        if not self._is_done(foreseen):
+            self.cache.check_before_training()
+        record.write(self.folder)  # a study that is stopped may have results, too
         self._store(foreseen)
         if given is not None:
             given = given._replace(overrides=[*given.overrides, *self._criterion.overrides()])
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
-        if tuning_runs.placed():
-            announce_other_strings(final.placed(), final.folder, self.cache)
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
         caveats = [*caveats, *self._criterion.caveats(tuning)]

@@ -18,6 +18,7 @@ from multiprocessing import get_all_start_methods, get_context, resource_tracker
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnContext
 from multiprocessing.process import BaseProcess
+from types import ModuleType
 from typing import Any
 
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
@@ -94,6 +95,17 @@ def start_process(main: Callable[..., None], ends: Sequence[Connection], server:
     with _blocked_signals(), _safe_path():
         process.start()
     return process
+
+
+@contextlib.contextmanager
+def without_main_script() -> Iterator[None]:
+    """Within the block, new processes do not import the user's script, which would start the same sweep again."""
+    script = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = script
 
 
 def process_context() -> SpawnContext:

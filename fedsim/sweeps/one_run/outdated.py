@@ -1,4 +1,4 @@
-"""Moves runs that were made with other files of the user out of the way of a sweep or a study, and back."""
+"""Moves runs of another program or of other data out of the way of a sweep or a study, and back."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 def describe(outdated: Mapping[Path, Sequence[str]]) -> str:
-    """Return a text about some runs, given the changed files of each."""
+    """Return a text about some runs, given the names of what has changed for each."""
     files = sorted({name for names in outdated.values() for name in names})
     return f"{counted(len(outdated), 'run')} used another version of {', '.join(files)}"
 

@@ -108,7 +108,7 @@ def test_a_sweep_redoes_only_the_runs_of_edited_code(launcher: str, capsys: Any)
     assert "--redo" in capsys.readouterr().err
     assert main([*words, "--redo", f"hydra/launcher={launcher}"]) == 0
     assert fedsim.load("sweep").table.status.tolist() == ["complete"] * 8
-    assert [run.setting("strategy") for run in fedsim.load("sweep/.outdated")] == ["fragile"] * 4
+    assert [run.settings["strategy"] for run in fedsim.load("sweep/.outdated")] == ["fragile"] * 4
     assert fedsim.load("sweep/fedbuff_seed0").manifest == before
 
 

@@ -16,6 +16,7 @@ from fedsim.runs.loading import MARKER
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan
 from fedsim.studies.reuse.run_cache import RunCache
+from fedsim.sweeps.one_run.folder_program import FolderProgram
 
 FOLDER = Path("study")
 
@@ -43,7 +44,7 @@ def plan_at(place, rerun=False):
 
 def made_by(plan, allow_changes=False):
     """Do what the final stage does, and return the names of the runs that it would have to train."""
-    cache = RunCache(plan, FOLDER, allow_changes)
+    cache = RunCache(plan, FolderProgram(FOLDER, allow_changes, redo=False))
     cache.update()
     runs, made = plan.runs(plan.methods[0], {}, plan.study.seeds), []
     for run, path in zip(runs, cache.folders_for(runs, FOLDER / "final"), strict=True):
@@ -70,7 +71,7 @@ def test_an_edited_input_sets_its_runs_aside_until_it_is_restored(edit, name, ca
     write("a", **edit)
     assert (len(first), made_by(plan, allow_changes=True)) == (2, [])
     capsys.readouterr()
-    RunCache(plan, FOLDER, False).update()
+    RunCache(plan, FolderProgram(FOLDER, False, False)).update()
     assert f"2 runs used another version of {name}; moved to study/.outdated; up to 2" in capsys.readouterr().err
     second = made_by(plan)
     assert (stored(), stored(".outdated/*")) == (second, first)

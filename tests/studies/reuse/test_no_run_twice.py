@@ -182,13 +182,13 @@ def set_text(monkeypatch):
     return set_text
 
 
-@pytest.mark.parametrize(("study", "out", "rounds"), [(ON_BASE, "new", 4), (ON_BASE, "new", 6), (STUDY, "main", 6)])
+@pytest.mark.parametrize(("study", "out", "rounds"), [(ON_BASE, "new", 4), (ON_BASE, "new", 6)])
 def test_other_strings_prevent_copies_unless_changes_are_allowed(study, out, rounds, set_text, capsys, monkeypatch):
     compare(STUDY, COSTLY)
     before, words = states(), [f"rounds={rounds}"]
     monkeypatch.setattr(final_states, "ALL_STATES", 1)  # so that superseded states would give way
     set_text("tanh")
-    reason = "strings in counted.py have changed; if these do not affect the results, add --allow-changes"
+    reason = "(the string counted.OPTIONS.activation); if this affects no result, add --allow-changes"
     assert_starts_again(study, words, out, reason, capsys)
     assert states() == before
     assert not [path for path in Path(out).rglob("*.*") if path.is_file() and b"tanh" in path.read_bytes()]
@@ -224,35 +224,18 @@ def test_which_strings_count(lines, counts, set_text):
         (intent,) = compare(ON_BASE, out="new", dry_run=True).runs.values()
     finally:
         sys.modules.pop("options", None)
-    assert (intent.action == "start") == ("strings in options.py have" in intent.reason) == counts
+    assert (intent.action == "start") == ("the string options." in intent.reason) == counts
 
 
-def test_a_string_that_is_assigned_between_two_calls_counts(capsys):
-    compare(STUDY)
-    sys.modules["counted"].OPTIONS["activation"] = "tanh"
-    assert_starts_again(ON_BASE, [], "new", "strings in counted.py", capsys)
-
-
-def test_other_strings_are_named_before_the_tuning(set_text, capsys):
-    compare(STUDY, COSTLY)
-    set_text("tanh")
-    tuned = {"New": {"strategy": "fedavg", "grid": {"local.lr": [0.01, 0.1]}}}
-    with mock.patch.object(Launch, "__call__", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
-        compare(ON_BASE | {"methods": tuned}, "rounds=6", out="new")
-    assert "strings in counted.py" in capsys.readouterr().err
-
-
-def test_a_run_goes_on_in_its_own_folder_with_other_strings_but_is_then_no_source(set_text, capsys):
+def test_a_run_that_went_on_with_another_string_is_no_source(set_text, capsys):
     with mock.patch.object(Recorder, "finish", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         compare(STUDY, COSTLY)
-    for text in ("tanh", "gelu"):
-        set_text(text)
-        compare(STUDY, COSTLY)
-        assert trained() == []
-        assert "counted" not in capsys.readouterr().err
+    set_text("tanh")
+    compare(STUDY, COSTLY, allow_changes=True)
+    assert trained() == []
     for text in ("relu", "tanh"):
         set_text(text)
-        assert_starts_again(ON_BASE, [], text, "strings in counted.py", capsys)
+        assert_starts_again(ON_BASE, [], text, "the string counted.OPTIONS.activation", capsys)
 
 
 def test_a_run_without_the_hash_of_its_strings_is_copied(set_text):

@@ -185,7 +185,7 @@ def test_a_sweep(launcher):
     assert actions(out=OUT) == ["reuse", "continue", "start"]
     write_method(2)
     assert actions(out=OUT, redo=True) == ["repeat", "repeat", "start"]
-    with pytest.raises(fedsim.ConfigError, match=r"seed1: code or versions have changed .*dry_method\.py"):
+    with pytest.raises(fedsim.ConfigError, match=r"2 runs of another program .*dry_method\.py"):
         actions(out=OUT)
 
 

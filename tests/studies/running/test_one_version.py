@@ -119,7 +119,7 @@ def test_runs_of_another_fedsim_are_kept_with_a_warning() -> None:
     edit("edited_loss.py")
     result = fedsim.compare(study(), out="out")
     assert result.groups["Ours"][0].manifest == older
-    assert "other code of fedsim (0.1.0), and changes to your files cannot be detected" in result.report.text("csv")
+    assert "runs are from an earlier release" in result.report.text("csv")
 
 
 @pytest.mark.parametrize(("name", "named"), [("edited_parts/rates.py", "rates.py"), ("rows.csv", "the data")])

@@ -21,6 +21,7 @@ from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.reuse.longer import continue_shorter
 from fedsim.studies.reuse.run_cache import RunCache
 from fedsim.studies.running.launch import Launch
+from fedsim.sweeps.one_run.folder_program import FolderProgram
 from fedsim.sweeps.one_run.members import MemberRunner
 
 METHOD = '''
@@ -109,7 +110,9 @@ def planned(*words: str) -> PlannedRun:
 
 def continue_at(path: Path, run: PlannedRun) -> None:
     study = read_study({"settings": SMALL, "budget": {"rounds": 1}, "methods": {"M": {}}}, {})
-    continue_shorter({path: run}, path.parent, RunCache(Plan(study, [], False, False), path.parents[1], False))
+    continue_shorter(
+        {path: run}, path.parent, RunCache(Plan(study, [], False, False), FolderProgram(path.parents[1], False, False))
+    )
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,6 @@ from fedsim.cli.main import main
 from fedsim.core.errors import PoolLostError
 from fedsim.core.files import lock_file
 from fedsim.pool import connection
-from fedsim.runs.provenance.code.module_values import lost_value, module_values
 from fedsim.runs.status import statuses_of
 from fedsim.studies.folder.result import StudyResult
 from fedsim.sweeps.launcher import ProcessLauncher
@@ -270,7 +269,7 @@ def test_the_sweep_of_a_job_keeps_a_run_that_its_node_cannot_continue(ray, monke
     assert ray.rounds == []
 
 
-def test_a_node_names_the_values_that_differ_from_the_command_and_the_checkpoint(ray, capsys):
+def test_a_node_names_the_values_that_differ_from_the_command(ray, capsys):
     def on_another_node():
         sys.modules["fated"].FACTOR = 2
         import_module("fedsim.runs.provenance.code.module_values")._noted.clear()
@@ -278,19 +277,7 @@ def test_a_node_names_the_values_that_differ_from_the_command_and_the_checkpoint
     ray.fates = [fate(LOST), fate(before=on_another_node)]
     study()
     said = capsys.readouterr().err
-    assert said.count("fated.FACTOR is 1 in your program, but 2 in the runs") == 1
-    assert said.count("fated.FACTOR was 1 and is 2") == 1
-
-
-def test_all_lost_values_are_named_and_no_string_is_sent_or_printed(ray):
-    variables = vars(sys.modules["fated"])
-    variables.update(TOKEN=f"{'x' * 50}secret{'x' * 50}", HOSTS=["secret"], RATES=[*range(20)], SAME="secret")
-    sent = module_values()
-    variables.update(TOKEN=f"{'x' * 50}hidden{'x' * 50}", HOSTS=["hidden"], RATES=[*range(19), 0], FACTOR=2)
-    warning = lost_value(sent)
-    places = [warning.index(f"fated.{name}") for name in ("FACTOR", "RATES", "TOKEN", "HOSTS")]
-    assert places == sorted(places)
-    assert not any(word in warning + str(list(sent.values())) for word in ("secret", "hidden", "SAME"))
+    assert said.count("fated.FACTOR: other values on a node") == 1
 
 
 def test_a_node_gets_the_arguments_and_the_order_of_the_import_folders(tmp_path, monkeypatch):

@@ -1,0 +1,47 @@
+"""Compares the program of a sweep with those of the runs in its folder, before the checks of the single runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from fedsim.runs.provenance.code.module_values import script_values
+from fedsim.runs.provenance.ingredients import Difference
+from fedsim.sweeps.checking.assignments import check_assignments
+from fedsim.sweeps.one_run.folder_program import FolderProgram, Wanted, shared_changes
+from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.outdated import Redo, is_written, readable_runs
+from fedsim.sweeps.one_run.shared_settings import naming_the_method
+
+
+def check_programs(
+    program: FolderProgram, runs: Sequence[tuple[Path | None, Wanted]], inputs: Inputs, redo: Redo | None,
+    is_search: bool = False,
+) -> None:  # fmt: skip
+    """Check the runs of a sweep, each with its folder if that is known. ``redo`` gets the runs to set aside.
+
+    Raises:
+        ConfigError: as :meth:`FolderProgram.settle` and :func:`check_assignments` do.
+    """
+    stored = readable_runs(sorted(program.folder.glob("[!.]*"))) if program.folder else {}
+    if not (stored or script_values()):
+        return
+    all_overrides, present, changes, trains = [run.overrides for _, run in runs], {}, {}, False
+    for path, run in runs:
+        with naming_the_method(run.overrides, all_overrides):
+            planned = inputs.planned(run.config, run.choices)
+        present[id(planned.identity)] = planned
+        earlier = stored.pop(path, None) if path else None
+        if earlier is None or run.config["overwrite"]:
+            trains = True
+        else:
+            difference = Difference(earlier, planned)
+            changes[earlier] = difference.program
+            trains |= not (earlier.finished and difference.has_same_config)
+    if trains or any(changes.values()):
+        check_assignments(present.values())
+    if trains or redo:  # new runs would join those that the command does not ask for
+        changes |= {each: shared_changes(each, present.values()) for each in stored.values()}
+    outdated = program.settle(changes, [run for _, run in runs], trains, can_redo=not is_search)
+    if redo:
+        redo.outdated |= {run.path: names for run, names in outdated.items() if run.path and not is_written(run.path)}
