@@ -15,8 +15,6 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-__all__: list[str] = []
-
 KEPT_BYTES = 2**28
 """The most memory of a GPU that :class:`Uploads` keeps, unless one model is larger."""
 

@@ -1,6 +1,4 @@
 """Names that describe a GPU in manifests. Reports need them, and must not import torch."""
 
-__all__: list[str] = []
-
 GPU_KEYS = ("gpu", "cuda", "cudnn")
 """The keys of :func:`fedsim.core.gpu.gpu_identity`."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__: list[str] = []
-
 MAIN_METHODS = ("fedavg", "fedau", "scaffold_m", "fedadmm", "dfedsam_mgs", "anarchic", "fedcompass")
 
 FAMILIES = {

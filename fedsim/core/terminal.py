@@ -8,8 +8,6 @@ import sys
 import textwrap
 from typing import TextIO
 
-__all__: list[str] = []
-
 _COMMAND = re.compile(
     r"""(?:fedsim\ (?:run|check|compare|resume|deploy|calibrate|report|plot|predict|list|data|traces|doctor)
         |eval\ (?=")|pip\ install|ray\ start|flwr\ stop|python\ -m|(?<=\btry\ )[\w.]+=)

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Self
 
-__all__: list[str] = []
-
 AT_EDGE = "at the edge of the grid"
 """The topic of the warnings that a tuned value is the smallest or the largest of those tried."""
 

@@ -14,8 +14,6 @@ from fedsim.data.arrays import as_array
 from fedsim.data.labels import ClientNames, client_texts, number_clients
 from fedsim.data.summary import counted, listed, shown
 
-__all__: list[str] = []
-
 Indices = NDArray[np.int64]
 
 

@@ -17,8 +17,6 @@ from fedsim.data.tables.settings import ColumnRoles
 from fedsim.data.tables.table import Table, as_text
 from fedsim.data.text_tasks import ROLES, as_messages, cell_list
 
-__all__: list[str] = []
-
 Chat = list[dict[str, Any]]
 
 _MESSAGES = re.compile(r"""\s*\[\s*\{(?=.*["'](role|from)["']\s*:)(?=.*["'](content|value|tool_calls)["']\s*:)""", re.S)

@@ -9,8 +9,6 @@ from torch import Tensor
 
 from fedsim.data.arrays import CHANNELS, as_array
 
-__all__: list[str] = []
-
 FLOATS = "floats"
 """Stands for all dtypes of floats. Labels get the precision of the model."""
 

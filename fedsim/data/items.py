@@ -20,8 +20,6 @@ from fedsim.data.labels import one_per_example
 from fedsim.data.scanning import lazy_fields
 from fedsim.data.user_sets import indexable_parts
 
-__all__: list[str] = []
-
 
 class Items(Examples):
     """Examples whose whole batch is the only input. Their targets are the labels for the partition, or else zeros."""

@@ -11,8 +11,6 @@ from numpy.typing import NDArray
 from fedsim.data.findings import MISSING_CODES, Findings
 from fedsim.data.summary import listed
 
-__all__: list[str] = []
-
 TOLERANCE = 0.01
 """Undoing the scaling of a column leaves a small error."""
 

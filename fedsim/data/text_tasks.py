@@ -14,8 +14,6 @@ from fedsim.data.labels import IGNORED
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.table import Table, as_text
 
-__all__: list[str] = []
-
 ROLES = (
     {each: each for each in ("system", "developer", "user", "assistant", "tool")}
     | {"human": "user"}

@@ -18,8 +18,6 @@ from fedsim.devices.graph_files import AS_EDGES, check_peers
 from fedsim.devices.graphs import ROUNDING
 from fedsim.topology import UNUSED_WEIGHTS
 
-__all__: list[str] = []
-
 Rows = list[tuple[int, list[str]]]
 """The number and the cells of each line that has any."""
 

@@ -17,8 +17,6 @@ from fedsim.data.limits import check_bytes
 from fedsim.devices.names import plain_id
 from fedsim.topology import MAXIMUM_DENSE
 
-__all__: list[str] = []
-
 MOST_BYTES = 16 * 10**6
 """Limit for the formats that NetworkX parses, which takes long."""
 

@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 from fedsim.core.checks import plain_name
 
-__all__: list[str] = []
-
 ClientNames = Callable[[], tuple[str, ...] | None]
 """A function that returns the name of each client in the data; None if the data do not name them."""
 

@@ -14,8 +14,6 @@ from fedsim.devices.compute import Compute
 from fedsim.devices.flop_compute import FlopCompute
 from fedsim.devices.network import Network
 
-__all__: list[str] = []
-
 
 def move_devices(
     compute: Compute, network: Network, availability: Availability, class_counts: ClassCounts, randomness: Randomness

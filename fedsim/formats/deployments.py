@@ -15,8 +15,6 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.shell import override
 from fedsim.formats.upgrade import format_of, upgrade_settings
 
-__all__: list[str] = []
-
 
 def upgrade_run_config(run_config: Mapping[str, Any], path: Path) -> dict[str, Any]:
     """Return the stored run configuration of the deployment in ``path``, as ``fedsim deploy`` writes it today.

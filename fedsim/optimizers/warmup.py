@@ -25,8 +25,6 @@ from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
 from fedsim.core.introspection import is_fedsim
 
-__all__: list[str] = []
-
 _Class = TypeVar("_Class", bound=type[Any])
 _Method = TypeVar("_Method", bound=Callable[..., float])
 

@@ -18,8 +18,6 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Runs, as_groups
 from fedsim.runs.results import Floats
 
-__all__: list[str] = []
-
 
 def calibration(runs: Runs, ax: Axes | None = None, **style: Unpack[StyleOptions]) -> Axes:
     """Draw for each group with a shared model the observed share against the predicted probability, on the test set.

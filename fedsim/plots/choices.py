@@ -18,8 +18,6 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.plots.fonts import one_font_warning
 
-__all__: list[str] = []
-
 Names = Mapping[str, Sequence[str]]
 """For each group's label, the names by which the user may refer to it. Earlier names are more specific."""
 

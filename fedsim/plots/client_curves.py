@@ -28,8 +28,6 @@ from fedsim.runs.meanings import readable_name
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 _AXES = ("round", "time", "updates")
 
 MAXIMUM_NAMED = 10

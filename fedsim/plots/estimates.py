@@ -20,8 +20,6 @@ from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import decimals_for, interval_decimals
 from fedsim.runs.reference import is_reference
 
-__all__: list[str] = []
-
 LABEL_INCHES = 1.2
 """Longer labels of rows get line breaks."""
 

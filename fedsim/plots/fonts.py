@@ -16,8 +16,6 @@ from matplotlib.font_manager import FontProperties
 
 from fedsim.core.errors import warn_once
 
-__all__: list[str] = []
-
 _MISSING = re.compile(r"Glyph \d+ .*missing from|Font .* does not have a glyph|Matplotlib currently .* natively")
 """Matplotlib's warnings of a missing character, which have no class of their own."""
 

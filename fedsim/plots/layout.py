@@ -13,8 +13,6 @@ from typing_extensions import override
 from fedsim.plots.fonts import one_font_warning
 from fedsim.plots.text import fitted, text_width
 
-__all__: list[str] = []
-
 OVERHANG = 0.25
 """Inches by which a label may exceed each end of its panel."""
 

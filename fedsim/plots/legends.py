@@ -20,8 +20,6 @@ from fedsim.plots.style import FONT, figure_of, group_line, ink, title_size
 from fedsim.plots.text import ZERO_WIDTH_SPACE, fitted, text_width, wrapped
 from fedsim.plots.theme import font_size, magnification
 
-__all__: list[str] = []
-
 _NOTE = "_note"
 """The label of the artist that is a note. Legends skip it because of the underscore."""
 

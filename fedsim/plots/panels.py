@@ -33,8 +33,6 @@ from fedsim.runs.grouping.groups import Groups, prefer_evaluated
 from fedsim.runs.grouping.run_values import DATA_HASH
 from fedsim.runs.provenance.loaded_data import EXAMPLES
 
-__all__: list[str] = []
-
 PAGE = 6.75
 """Width of the text of a paper with two columns, in inches."""
 

@@ -33,8 +33,6 @@ from fedsim.runs.grouping.groups import Groups
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.reference import REFERENCES, reference_of
 
-__all__: list[str] = []
-
 _REFERENCE_MARKERS = dict(zip(REFERENCES, "+x", strict=True))
 
 

@@ -12,8 +12,6 @@ from matplotlib.textpath import text_to_path
 
 from fedsim.plots.fonts import one_font_warning
 
-__all__: list[str] = []
-
 CHARACTERS_PER_INCH = 17.5
 """Number of characters of a legend that fit into an inch."""
 ZERO_WIDTH_SPACE = "\u200b"

@@ -14,8 +14,6 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.runs import print_warning
 
-__all__: list[str] = []
-
 _FRAME_SETTINGS = ("axes.grid", "axes.spines", "axes.edgecolor", "axes.facecolor", "axes.linewidth", "grid.", "xtick.",
                    "ytick.")  # fmt: skip
 

@@ -10,8 +10,6 @@ from pathlib import Path
 
 from fedsim.core.errors import ConfigError
 
-__all__: list[str] = []
-
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Ray sets this variable only for the command of a job. ``RAY_ADDRESS`` alone may come from the profile of a shell."""
 

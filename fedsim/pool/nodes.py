@@ -14,8 +14,6 @@ from fedsim.core.checks import check_number, parse_scalar
 from fedsim.core.errors import ConfigError
 from fedsim.pool.connection import in_time, is_reachable
 
-__all__: list[str] = []
-
 logger = logging.getLogger("fedsim")
 
 WAIT_VARIABLE = "FEDSIM_WAIT_SECONDS"

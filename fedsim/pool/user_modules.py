@@ -21,8 +21,6 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.snapshot import has_source, read_source
 from fedsim.pool.transport import OF_THE_PROCESS, Parts, pack_with_code, unpack_with_code, user_modules
 
-__all__: list[str] = []
-
 
 class ModuleWantedError(Exception):
     """A worker needs the module whose name is the argument."""

@@ -24,8 +24,6 @@ from fedsim.problems.base import Problem, details_of
 if TYPE_CHECKING:
     from fedsim.problems.narrowing import Narrowing
 
-__all__: list[str] = []
-
 PREFIX = "architecture"
 """With its number and an underscore, the beginning of the metrics of one architecture."""
 

@@ -12,8 +12,6 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.files import TableFile
 from fedsim.problems.models import Architectures, Mlp, Model
 
-__all__: list[str] = []
-
 
 def default_targets(data: Any, allowed: tuple[str, ...]) -> str:
     """Return the kind of targets that the data state, or else the first of those that a problem allows."""

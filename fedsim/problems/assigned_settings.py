@@ -8,8 +8,6 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import is_fedsim
 from fedsim.problems.metric_columns import first_target
 
-__all__: list[str] = []
-
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")
 _OTHERS = ("metrics", "targets", "monitor", "server_examples", "output", "channels_last", "evaluate_train")
 _OF_PERSONAL_MODELS = ("private", "buffers")

@@ -15,8 +15,6 @@ from fedsim.problems.gradients.copy_trial import REMEDY, Through, Trial, copy_fa
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.training_set import examples_of
 
-__all__: list[str] = []
-
 
 def check_copy(problem: Any, module: nn.Module | None = None) -> None:
     """Raise :class:`ConfigError` if :func:`fault_of_copies` finds a fault."""

@@ -16,8 +16,6 @@ from fedsim.data.summary import listed
 from fedsim.problems.held_out import client_shares
 from fedsim.problems.models import Architectures
 
-__all__: list[str] = []
-
 _SCALED = {"images": "each channel", "bytes": "each channel", "features": "each feature", "all": "all values"}
 
 _PURPOSES = {

@@ -22,8 +22,6 @@ from fedsim.data.partitions.base import randomness_of
 from fedsim.problems.client_split import ClientSplit, TiedClientSplit
 from fedsim.problems.server_rows import split_off_server
 
-__all__: list[str] = []
-
 OR_GIVEN_TESTS = ", or take partition=natural with test examples that name their clients"
 
 

@@ -19,8 +19,6 @@ from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import TrialError
 from fedsim.problems.torch_modules.modules import copy_module
 
-__all__: list[str] = []
-
 OF_THE_MODEL = (
     "model", "layout", "sharing", "counters", "computed_by", "to_predictions", "draws_random_numbers", "loss", "_loss",
     "_module_gradients", "_initial", "_limit", "_cost", "_interface",

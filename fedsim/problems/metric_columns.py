@@ -8,8 +8,6 @@ from typing import Any
 from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError
 
-__all__: list[str] = []
-
 
 def metric_columns(problem: Any) -> list[str]:
     """Return the columns of the loss and the metrics of a prepared problem."""

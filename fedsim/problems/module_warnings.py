@@ -16,8 +16,6 @@ from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import difference, restoring, trial
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
-__all__: list[str] = []
-
 LOSSES_OF_LOGITS = ("cross_entropy", "weighted_cross_entropy", "binary", "discrete_hazard")
 
 _SAME_VALUES = (

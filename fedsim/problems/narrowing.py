@@ -36,8 +36,6 @@ from fedsim.problems.gradients.restricted import UntraceableError
 from fedsim.problems.gradients.tracing import Trace, trace
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
-__all__: list[str] = []
-
 _WEIGHTED = (nn.Linear, nn.Conv1d, nn.Conv2d)
 _NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.GroupNorm, nn.LayerNorm)
 _BY_UNIT = (

@@ -16,8 +16,6 @@ from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_marks, copy_with
 
-__all__: list[str] = []
-
 
 class OptimizedCopies:
     """The :class:`~fedsim.optimizers.base.ModelCopies` of a problem. Without a module, they are a list."""

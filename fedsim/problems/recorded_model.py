@@ -11,8 +11,6 @@ from fedsim.problems.pretrained.chats import TEMPLATE_DATE
 from fedsim.problems.pretrained.hub import is_commit
 from fedsim.problems.scoring.model_interface import ModelInterface
 
-__all__: list[str] = []
-
 
 @contextmanager
 def at_commit(model: Any, name: str, commit: str) -> Iterator[None]:

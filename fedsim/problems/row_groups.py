@@ -17,8 +17,6 @@ from fedsim.problems.scoring.measures import Measure, Measured, measure_batches
 from fedsim.problems.scoring.metrics import mean_absolute_error
 from fedsim.problems.scoring.predictors import ClassChoices
 
-__all__: list[str] = []
-
 Rows = NDArray[np.int64]
 
 

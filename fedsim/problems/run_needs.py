@@ -8,8 +8,6 @@ from fedsim.data.encoding import Encoding
 from fedsim.problems import held_out
 from fedsim.problems.supervised import Supervised
 
-__all__: list[str] = []
-
 
 class RunNeeds(NamedTuple):
     """What the local rules of a run need from its problem. Runs with equal needs can share a prepared problem."""

@@ -28,8 +28,6 @@ from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import copy_with, has_gradient_hooks
 
-__all__: list[str] = []
-
 Charge = Callable[[int, str, int], None]
 """Is called for each pass with the number of the architecture, ``forward`` or ``backward``, and the examples."""
 

@@ -14,8 +14,6 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
 
-__all__: list[str] = []
-
 
 def checked_source(given: Any) -> float | str:
     """Return ``server_examples`` as a share or as an existing path; raises :class:`ConfigError` otherwise."""

@@ -12,8 +12,6 @@ from fedsim.problems.gradients.kept_features import TrainingFeatures
 from fedsim.problems.gradients.thread_copies import constant_bytes
 from fedsim.problems.torch_modules.side_effects import side_effect_of
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class ThreadUse:

@@ -14,8 +14,6 @@ from fedsim.problems.sharing import Sharing
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.training_set import device_examples
 
-__all__: list[str] = []
-
 
 def problem_of_job(problem: Problem, rule: LocalSGD) -> Problem:
     """Return a copy of a problem that trains a job's narrow model or architecture, with a module of its own."""

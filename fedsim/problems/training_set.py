@@ -13,8 +13,6 @@ from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, SomeRows, example_set
 from fedsim.problems.gradients.device_examples import DeviceExamples
 
-__all__: list[str] = []
-
 
 def examples_of(problem: Any) -> ExampleSet:
     """Return the whole training set of a prepared problem, as clients train on it."""

@@ -9,8 +9,6 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.loading import unscaled_data
 from fedsim.problems.torch_modules.calls import TrialError
 
-__all__: list[str] = []
-
 
 def prepare_or_retry_unscaled(problem: Any, prepare: Callable[[], None]) -> None:
     """Call ``prepare``. If it rejects data that were converted as images, call it again without that conversion."""

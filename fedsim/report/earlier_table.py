@@ -12,8 +12,6 @@ from fedsim.core.files import read_text
 from fedsim.core.outputs import is_output, output
 from fedsim.report.results_table import ARGUMENTS, STD_FILES, ResultsTable
 
-__all__: list[str] = []
-
 OUTDATED = "Outdated: this table is older than the report in its folder. "
 
 

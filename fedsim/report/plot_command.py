@@ -18,8 +18,6 @@ from fedsim.report.making import make_report
 from fedsim.report.writing.figures import FIGURES, RATIOS
 from fedsim.runs.grouping.groups import Labels
 
-__all__: list[str] = []
-
 
 def main(
     name: str,

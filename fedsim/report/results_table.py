@@ -49,8 +49,6 @@ from fedsim.runs.meanings import readable_name
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 VALUES = ("late", "final", "best", *COSTS)
 
 STD_FILES = {"latex": "report_std.tex", "markdown": "report_std.md", "csv": "report_std.csv"}

@@ -54,8 +54,6 @@ from fedsim.runs.grouping.cases import Case, label_in
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, repr=False)
 class ScenarioReport(BaseReport):

@@ -45,8 +45,6 @@ from fedsim.runs.own_rows import is_judged_on_other_sites
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 WORST = 10
 """The number of the worst sites in a table of their distribution."""
 

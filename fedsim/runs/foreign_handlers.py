@@ -11,8 +11,6 @@ from typing import Any
 
 from fedsim.core.process.signals import WARNING_SIGNALS, submitit_handles_sigterm
 
-__all__: list[str] = []
-
 
 class ForeignHandlers:
     """Context in which these handlers are only called by :meth:`call`, or at its end. That of submitit exits.

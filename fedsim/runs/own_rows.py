@@ -17,8 +17,6 @@ from fedsim.runs.results import Run
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 OWN_ROWS = "each site's own test rows"
 
 

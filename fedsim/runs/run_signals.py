@@ -11,8 +11,6 @@ from fedsim.runs.storage.recorder import Recorder
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.program import ServerProgram
 
-__all__: list[str] = []
-
 
 class RunSignals:
     """The handlers of signals during one run. A run without a directory cannot be saved, and gets none."""

@@ -9,8 +9,6 @@ from typing import Any
 from fedsim.core.errors import one_line
 from fedsim.core.name_lists import joined
 
-__all__: list[str] = []
-
 SITES = "sites"
 """The key of the summary with the fields of a :class:`SiteRecord` for each client."""
 

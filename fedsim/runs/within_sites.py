@@ -12,8 +12,6 @@ from fedsim.core.errors import FedsimError
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 BY_CHANCE = {"r2": 0.0, "auc": 0.5, "c_index": 0.5, "balanced_accuracy": 0.5}
 """The metrics that reward a model for telling the sites apart, and at most the score of a constant answer."""
 

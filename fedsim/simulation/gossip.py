@@ -28,8 +28,6 @@ from fedsim.federation import Gossip
 from fedsim.simulation.state import RunState
 from fedsim.topology import Ring, has_unit_columns, mix, mix_with_variance, rounds_all_columns_alike
 
-__all__: list[str] = []
-
 _AS_TUPLE = "send a tuple that begins with the models [clients, d], such as (models, weights)"
 
 

@@ -26,8 +26,6 @@ from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation.state import RunState
 from fedsim.strategy import Reference, Strategy
 
-__all__: list[str] = []
-
 Columns = dict[str, NDArray[np.float64]]
 """Metrics by name, with one value per client or per model, ``[n]``."""
 

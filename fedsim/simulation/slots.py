@@ -17,8 +17,6 @@ from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.lifecycle import Lifecycle
 from fedsim.simulation.program import ServerProgram
 
-__all__: list[str] = []
-
 FEW_DRAWS, MANY_ROUNDS_PER_DRAW = 10, 10
 """A run gets a warning if it has at most so many draws, and at least so many rounds for each."""
 

@@ -27,8 +27,6 @@ from fedsim.simulation.state import RunState
 if TYPE_CHECKING:
     from fedsim.problems.narrowing import Narrowing
 
-__all__: list[str] = []
-
 HELD = "held"
 """Name of the mask ``[d]`` in the update of a narrow task."""
 

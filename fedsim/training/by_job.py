@@ -15,8 +15,6 @@ from fedsim.problems.trainer_copies import problem_of_job
 from fedsim.training.interfaces import Trainer
 from fedsim.training.tasks import TaskInput, TaskResult
 
-__all__: list[str] = []
-
 
 class TrainerByJob(Trainer):
     """Gives each task to the trainer of its job. The inputs and results of a narrow job have the size of its model.

@@ -20,8 +20,6 @@ from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.modules import global_hooks, has_gradient_hooks
 from fedsim.problems.training_set import client_batch
 
-__all__: list[str] = []
-
 _FIRST = torch.zeros(1, dtype=torch.int64)
 
 

@@ -22,8 +22,6 @@ from fedsim.core.gpu_errors import forget_shown_warnings, is_rejection, on_alert
 from fedsim.core.special_cases import NOT_DETERMINISTIC, NOT_STRICT
 from fedsim.training.tasks import TaskInput, TaskResult
 
-__all__: list[str] = []
-
 Train = Callable[[Sequence[TaskInput]], list[TaskResult]]
 _Result = TypeVar("_Result")
 

@@ -19,8 +19,6 @@ from fedsim.client import Correction, StepTerms
 from fedsim.core.vectors import clipping_factors
 from fedsim.training.native import compiled, instruction_sets
 
-__all__: list[str] = []
-
 PIECE = 2**16
 """Number of parameters of which torch computes all terms at once, so that they stay in the processor's cache."""
 

@@ -13,8 +13,6 @@ from fedsim.problems import Problem
 from fedsim.problems.base import details_of
 from fedsim.problems.supervised import Supervised
 
-__all__: list[str] = []
-
 
 def is_memory_error(error: BaseException) -> bool:
     """Return whether the error means that memory ran out. On a CPU, torch raises a plain RuntimeError for this."""

@@ -18,8 +18,6 @@ from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.limits import check_fits
 from fedsim.data.summary import counted, listed
 
-__all__: list[str] = []
-
 
 def client_files(folder: Path) -> dict[str, dict[str, Path]]:
     """Return the npz files by part and by client. Parts without such files are left out."""

@@ -14,8 +14,6 @@ from fedsim.data.arrays import as_array
 from fedsim.data.files.reading import unreadable
 from fedsim.data.limits import check_fits
 
-__all__: list[str] = []
-
 
 class PickledArrays(dict[str, NDArray[Any]]):
     """The arrays of the dictionary, with the attributes of NumPy's open archive."""

@@ -22,8 +22,6 @@ from fedsim.data.limits import check_bytes, check_fits
 from fedsim.data.summary import listed, shown
 from fedsim.data.tables.charsets import read_utf8
 
-__all__: list[str] = []
-
 MOST_BYTES, MOST_CLIENTS, MOST_INDICES = 64 * 10**6, 10**5, 10**7
 
 REMEDY = 'save it as JSON, such as {"0": [2, 5], "1": [0]}, or with a line such as 0: 2 5 for each client'

@@ -24,8 +24,6 @@ from fedsim.data.tables.layout import names_in, unique_names
 from fedsim.data.tables.settings import FileFormat
 from fedsim.data.tables.table import Table
 
-__all__: list[str] = []
-
 CONLL_U = ("id", "form", "lemma", "upos", "xpos", "feats", "head", "deprel", "deps", "misc")
 
 DOCUMENT = "-DOCSTART-"

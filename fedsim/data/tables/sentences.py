@@ -21,8 +21,6 @@ from fedsim.data.tables.reading import read_file
 from fedsim.data.tables.settings import FileFormat
 from fedsim.data.tables.table import Table
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class Sentences:

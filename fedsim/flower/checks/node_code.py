@@ -15,8 +15,6 @@ from fedsim.flower.messages import CODE
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.imported_files import loaded_files
 
-__all__: list[str] = []
-
 logger = logging.getLogger("fedsim")
 
 

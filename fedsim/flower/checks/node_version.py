@@ -8,8 +8,6 @@ from fedsim.core import __version__
 from fedsim.core.errors import one_line
 from fedsim.flower.messages import SERVER, MessageError
 
-__all__: list[str] = []
-
 
 def check_server_version(content: RecordDict) -> None:
     """At a node, reject a message of a server with another version, whose settings may have other meanings."""

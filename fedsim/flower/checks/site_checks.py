@@ -20,8 +20,6 @@ from fedsim.data.summary import listed
 from fedsim.data.tables.settings import as_list
 from fedsim.problems import Problem
 
-__all__: list[str] = []
-
 FINDINGS = "findings"
 """The name of a record in a description, with the columns of each kind in ``MISFITS``, or with ``unchecked``."""
 

@@ -15,8 +15,6 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from fedsim.flower.dropin.settings import PROX_KEY
 from fedsim.flower.messages import MessageError
 
-__all__: list[str] = []
-
 PREFIXES = {"train": "fit", "evaluate": "evaluate", "get_parameters": "getparameters"}
 """How the names of the records begin, by the kind of message."""
 

@@ -22,8 +22,6 @@ from fedsim.flower.dropin.replies import mean_metrics, read_weight
 if TYPE_CHECKING:
     from flwr.server import History, Server
 
-__all__: list[str] = []
-
 logger = logging.getLogger("fedsim")
 
 NAMES = {

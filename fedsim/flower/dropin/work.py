@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 import statistics
 
-__all__: list[str] = []
-
 LEAST_CONTRAST = 2
 """Two tasks of a client are compared if one has at least so many times the work of the other."""
 

@@ -20,8 +20,6 @@ from pathspec import GitIgnoreSpec
 
 from fedsim.core.git import git
 
-__all__: list[str] = []
-
 _END = "\0"
 """Ends each pattern and path. Otherwise pathspec lets ``!folder`` include all files in the folder, unlike Git."""
 

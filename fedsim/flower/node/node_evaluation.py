@@ -14,8 +14,6 @@ from fedsim.flower.node.learner import learner_for
 from fedsim.problems import Problem
 from fedsim.simulation.personal_measure import PREFIXES
 
-__all__: list[str] = []
-
 
 def held_out_counts(problem: Problem, client: int) -> ConfigRecord:
     """Return the number of examples in each part that a client holds out; 0 if its problem does not state it."""

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from urllib.request import getproxies
 
-__all__: list[str] = []
-
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
 EXPORT = f'export no_proxy="${{no_proxy:-${{NO_PROXY:-}}}},{",".join(LOOPBACK)}"'

@@ -23,8 +23,6 @@ from fedsim.flower.messages import DeploymentSettings
 from fedsim.runs.results import format_seconds
 from fedsim.runs.site_records import named_clients
 
-__all__: list[str] = []
-
 logger = logging.getLogger("fedsim")
 
 

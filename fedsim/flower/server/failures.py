@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from fedsim.core.errors import PoolLostError, SimulationError
 from fedsim.runs.site_records import named_clients
 
-__all__: list[str] = []
-
 FIRST_FAILURES, LATER_FAILURES = 3, 10
 """A run ends when its nodes have failed so often in a row: before the first valid update, and after it."""
 

@@ -15,8 +15,6 @@ from fedsim.flower.checks.node_version import version_conflict
 from fedsim.flower.messages import ClientOffer, MessageError, NodeDescription, content_of
 from fedsim.flower.server.rejections import Rejections
 
-__all__: list[str] = []
-
 _NO_CLIENT = 2**31
 
 

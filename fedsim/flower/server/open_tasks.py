@@ -19,8 +19,6 @@ from pathlib import Path
 from fedsim.core.files import read_json, write
 from fedsim.flower.messages import DeploymentConfig
 
-__all__: list[str] = []
-
 
 class OpenTasks:
     """A file in the federation's folder for each node that owes a reply, with its client and the task's expiry."""

@@ -9,8 +9,6 @@ from collections.abc import Collection
 from fedsim.core.errors import one_line
 from fedsim.core.name_lists import shortened
 
-__all__: list[str] = []
-
 logger = logging.getLogger("fedsim")
 
 

@@ -13,8 +13,6 @@ from fedsim.core.shortcuts import ending_override
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Strategy
 
-__all__: list[str] = []
-
 
 def report_samples(sim: Simulation, before: NDArray[np.int64], has_changed: bool) -> None:
     """Call ``on_samples``, and warn if a user's strategy lacks it.

@@ -13,8 +13,6 @@ from typing_extensions import override
 
 from fedsim.simulation.links import Links
 
-__all__: list[str] = []
-
 SERVER_SEES_MODELS = (
     "the server sees every peer's model and computes the gossip steps, because nodes reach only their server; "
     "times and traffic are not those of links between peers"

@@ -10,8 +10,6 @@ from typing_extensions import override
 
 from fedsim.simulation.best import BestModel
 
-__all__: list[str] = []
-
 
 class SiteBest(BestModel):
     """Compares only evaluations of all sites that have evaluated so far, because sites differ in difficulty."""

@@ -37,8 +37,6 @@ from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary
 from fedsim.simulation.state import logger
 from fedsim.strategy import Peers, Synchronous
 
-__all__: list[str] = []
-
 
 @dataclass(eq=False)
 class _Query:

@@ -18,8 +18,6 @@ from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
 from fedsim.simulation.tasks import LiveTask
 
-__all__: list[str] = []
-
 
 class SiteSummary(Account):
     """Counts each site's updates, and keeps the findings in its data."""

@@ -17,8 +17,6 @@ from fedsim.core.event_queue import NS
 from fedsim.flower import internals
 from fedsim.flower.internals import replaced_in
 
-__all__: list[str] = []
-
 
 @contextmanager
 def without_threads(server: Any, grid: Grid, now: Callable[[], int]) -> Iterator[None]:

@@ -16,8 +16,6 @@ from typing import Any
 
 from flwr.app import ConfigRecord, Message
 
-__all__: list[str] = []
-
 
 class Reads:
     """What a client has read of a configuration."""

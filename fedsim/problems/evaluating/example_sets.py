@@ -15,8 +15,6 @@ from fedsim.data.batches import map_tensors, moved
 from fedsim.data.examples import Examples
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, batch_rows, read_batches
 
-__all__: list[str] = []
-
 Pair = tuple[Any, Tensor]
 """Inputs and targets."""
 

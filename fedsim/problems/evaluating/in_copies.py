@@ -18,8 +18,6 @@ from fedsim.problems.gradients.thread_copies import constant_bytes, is_outdated
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.side_effects import side_effect_of
 
-__all__: list[str] = []
-
 _Batch = tuple[Any, Tensor]
 
 

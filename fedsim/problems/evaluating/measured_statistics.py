@@ -14,8 +14,6 @@ from fedsim.core.vectors import Layout
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.modules import evaluation_mode
 
-__all__: list[str] = []
-
 EXAMPLES = 2048
 """With so many examples, the error of a mean is about a fiftieth of the standard deviation."""
 

@@ -30,8 +30,6 @@ from fedsim.problems.scoring.predictors import choices_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.step_call import StepResult
 
-__all__: list[str] = []
-
 TOTAL = "loss_total"
 """The loss once more, before the step's other numbers if there are no ``metrics``. Reports and studies follow the first
 column after ``loss``, which would otherwise be one of its terms."""

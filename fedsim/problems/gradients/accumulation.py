@@ -14,8 +14,6 @@ from fedsim.data.labels import IGNORED
 from fedsim.problems.scoring.losses import CrossEntropy
 from fedsim.problems.scoring.measures import Measure, label_counts
 
-__all__: list[str] = []
-
 
 def weight_in_mean(loss: Measure, targets: Tensor, shift: bool) -> float:
     """Return the number by which the mean loss of a batch divides: its labels, or the weights of their classes."""

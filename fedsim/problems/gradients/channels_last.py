@@ -27,8 +27,6 @@ from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 from fedsim.problems.torch_modules.scripted import is_scripted
 
-__all__: list[str] = []
-
 _SETTING = "problem.channels_last=true"
 
 

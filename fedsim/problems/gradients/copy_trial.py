@@ -24,8 +24,6 @@ from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_module, global_hooks, parameter_hooks, train_mode
 from fedsim.problems.torch_modules.references import SharedDict, parts_of, put, reachable
 
-__all__: list[str] = []
-
 Trial = dict[str, tuple[float, float]] | str
 """Two numbers for the loss, and for the gradient of each trained parameter; or the error that has prevented them."""
 

@@ -11,8 +11,6 @@ from fedsim.core.errors import warn_once
 from fedsim.core.gpu_errors import is_gpu_full
 from fedsim.data.batches import moved
 
-__all__: list[str] = []
-
 
 class DeviceExamples:
     """The examples on a device, which all trainers and engines of a pool share."""

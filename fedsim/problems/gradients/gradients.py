@@ -40,8 +40,6 @@ from fedsim.problems.gradients.tracing import Trace, trace
 from fedsim.problems.scoring.measures import MeasureFunction
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
 
-__all__: list[str] = []
-
 
 class _Cache(dict[Any, Any]):
     """A dict that is empty after pickling."""

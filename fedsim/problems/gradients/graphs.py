@@ -10,8 +10,6 @@ from torch import Tensor
 
 from fedsim.core.process.settings import flushing_denormals
 
-__all__: list[str] = []
-
 
 def nodes_of(loss: Tensor, kind: str) -> Iterator[Any]:
     """Yield the nodes of the backward pass whose class has the name ``kind``."""

@@ -14,8 +14,6 @@ from fedsim.problems.scoring.losses import CrossEntropy
 from fedsim.problems.scoring.measures import Measure, joined
 from fedsim.problems.torch_modules.calls import Forward
 
-__all__: list[str] = []
-
 ROUNDING = 1e-5
 """The largest relative difference between two ways to compute a loss that counts as rounding."""
 

@@ -28,8 +28,6 @@ from torch.nn import functional
 from fedsim.problems.gradients.conversion import NORMS, is_altered
 from fedsim.problems.torch_modules.instructions import CONSTRUCTS
 
-__all__: list[str] = []
-
 INSTRUCTIONS = (
     "RESUME", "NOP", "NOT_TAKEN", "EXTENDED_ARG", "COPY", "SWAP", "PUSH_NULL", "POP_TOP", "RETURN_VALUE",
     "RETURN_CONST", "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT", "LOAD_FAST", "STORE_FAST", "DELETE_FAST",

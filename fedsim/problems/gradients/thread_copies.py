@@ -13,8 +13,6 @@ from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import global_hooks, parameter_hooks
 
-__all__: list[str] = []
-
 _DEPTH = 4
 """How many levels of containers and objects in the attributes of a layer are compared."""
 

@@ -35,8 +35,6 @@ from fedsim.problems.gradients.layers import (
 )
 from fedsim.problems.gradients.restricted import Restricted, Size, UntraceableError, refuse
 
-__all__: list[str] = []
-
 TRIAL_EXAMPLES = 3
 
 TRIAL_TOLERANCE = 0.01

@@ -17,8 +17,6 @@ from typing_extensions import override
 
 from fedsim.problems.gradients.channels_last import _ChannelsLast, _ChannelsLastCall
 
-__all__: list[str] = []
-
 # The last bits of results depend on these limits.
 FEWEST_CHANNELS = 64
 """With fewer, the transforms take most of the time that the products save."""

@@ -17,8 +17,6 @@ from typing import Any
 from fedsim.data.labels import is_answer
 from fedsim.problems.pretrained.chats import STAND_IN, Chat, Marked, chat_tokens, in_common, rendered
 
-__all__: list[str] = []
-
 _REASONING = ("reasoning_content", "thinking", "reasoning")
 
 _PROBE: Chat = [{"role": each, "content": "a"} for each in ("user", "assistant")]

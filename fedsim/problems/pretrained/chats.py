@@ -11,8 +11,6 @@ from typing import Any
 
 from fedsim.data.labels import is_answer
 
-__all__: list[str] = []
-
 Chat = list[dict[str, Any]]
 
 Marked = tuple[list[int], list[bool]]

@@ -8,8 +8,6 @@ from fedsim.data.tables.settings import as_list
 from fedsim.problems.pretrained.answers import Answers
 from fedsim.problems.pretrained.reasoning import Reasoning
 
-__all__: list[str] = []
-
 _KEPT = ("bos_token_id", "decoder_start_token_id", "pad_token_id", "use_cache", "cache_implementation")
 
 

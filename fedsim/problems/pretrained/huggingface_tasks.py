@@ -21,8 +21,6 @@ from fedsim.problems.pretrained.chats import Chat, prompt_tokens, unseen_parts
 from fedsim.problems.pretrained.huggingface_inputs import Tokenize
 from fedsim.problems.torch_modules.causality import label_offset, tokens_in
 
-__all__: list[str] = []
-
 Tokens = tuple[list[int], list[int]]
 """The inputs and the labels of an example."""
 

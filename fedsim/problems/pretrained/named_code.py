@@ -14,8 +14,6 @@ from typing import Any
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.problems.pretrained.hub import quietly
 
-__all__: list[str] = []
-
 ADAPTER_KEYS = frozenset(
     (
         "peft_type", "peft_version", "task_type", "auto_mapping", "base_model_name_or_path", "revision",

@@ -13,8 +13,6 @@ from torch import Tensor, nn
 
 from fedsim.data.labels import IGNORED
 
-__all__: list[str] = []
-
 
 class _Unpacked(dict[str, Any]):
     """The arguments of a forward pass, with the places of the tokens in the given rows and in the new ones."""

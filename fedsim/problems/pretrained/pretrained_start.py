@@ -21,8 +21,6 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.scaling import Moments
 from fedsim.problems.pretrained.hub import check_installed, quietly
 
-__all__: list[str] = []
-
 ADAPTER_CONFIG = "adapter_config.json"
 
 USED_LENGTH, LONGEST = "fedsim_length", "fedsim_longest"

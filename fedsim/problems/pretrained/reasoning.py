@@ -11,8 +11,6 @@ from typing import Any
 from fedsim.problems.pretrained.answers import _PROBE, _REASONING, Answers, _opening_tag, _squeezed
 from fedsim.problems.pretrained.chats import STAND_IN, rendered
 
-__all__: list[str] = []
-
 _THOUGHT = "\ue001"
 
 

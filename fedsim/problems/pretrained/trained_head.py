@@ -12,8 +12,6 @@ from torch import nn
 from fedsim.data.summary import listed
 from fedsim.problems.pretrained.pretrained_start import output_layer, reorder_outputs
 
-__all__: list[str] = []
-
 _NO_NAME = re.compile(r"(?i)(label_)?[-+]?\d+(\.\d*)?|true|false")
 
 

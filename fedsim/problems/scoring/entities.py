@@ -13,8 +13,6 @@ from torch import Tensor
 from fedsim.data.labels import IGNORED
 from fedsim.problems.scoring.measures import Measure
 
-__all__: list[str] = []
-
 ENTITY_F1 = "entity_f1"
 
 

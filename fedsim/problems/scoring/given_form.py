@@ -11,8 +11,6 @@ from torch import Tensor
 from fedsim.core.device_copies import moved
 from fedsim.data.given import FLOATS
 
-__all__: list[str] = []
-
 
 class GivenForm(NamedTuple):
     """What is undone before a user's function is called. It holds plain data, which a server sends to its nodes."""

@@ -27,8 +27,6 @@ from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS, with_kind
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.scoring.survival import INTERVALS, equal_intervals
 
-__all__: list[str] = []
-
 BALANCED = "balanced"
 
 CANNOT_BALANCE = (

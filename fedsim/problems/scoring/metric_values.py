@@ -13,8 +13,6 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.log import METRIC_COLUMNS
 
-__all__: list[str] = []
-
 
 def is_reserved(column: str) -> bool:
     """Return whether fedsim needs a name for a column of its own."""

@@ -16,8 +16,6 @@ from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
-__all__: list[str] = []
-
 
 def tokens_in(inputs: Any) -> Tensor | None:
     """Return the tokens ``[n, positions]`` among the inputs of a batch; None if there are none."""

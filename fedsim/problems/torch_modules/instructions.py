@@ -14,8 +14,6 @@ from types import CodeType
 
 import torch
 
-__all__: list[str] = []
-
 CONSTRUCTS = {
     "STORE_ATTR": "assigns an attribute", "STORE_GLOBAL": "assigns a global variable",
     "STORE_DEREF": "assigns an outer variable", "STORE_SUBSCR": "assigns an item", "IMPORT_NAME": "imports a module",

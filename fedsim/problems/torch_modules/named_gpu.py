@@ -11,8 +11,6 @@ from torch.overrides import TorchFunctionMode
 
 from fedsim.core.errors import ConfigError, error_text
 
-__all__: list[str] = []
-
 
 def reject_named_gpu(compute: Callable[[], object], subject: str, tensor: str) -> None:
     """Repeat a computation that has failed on the CPU, and report if the failing call of torch involves a GPU.

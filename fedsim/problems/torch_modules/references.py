@@ -17,8 +17,6 @@ from torch import Tensor, nn
 from fedsim.core.checks import is_omegaconf
 from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
 
-__all__: list[str] = []
-
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _REBUILT = (tuple, partial, MethodType, BuiltinMethodType, weakref.ref)
 """Objects whose parts cannot be assigned."""

@@ -42,8 +42,6 @@ from fedsim.core.introspection import attributes_of, is_user_code
 from fedsim.problems.torch_modules.instructions import Uses, uses_of
 from fedsim.problems.torch_modules.modules import global_hooks, has_gradient_hooks
 
-__all__: list[str] = []
-
 LIBRARIES = ("torch.nn.modules.", "fedsim.problems.", "transformers.", "peft.", "einops.layers")
 """Beginnings of the names of the Python modules whose layers are accepted by their origin."""
 

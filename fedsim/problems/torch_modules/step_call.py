@@ -15,8 +15,6 @@ from fedsim.data.batches import Inputs, copied, plain
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.module_checks import buffer_values, changed_tensors
 
-__all__: list[str] = []
-
 
 class StepResult(NamedTuple):
     """What a step has returned beside its loss. Missing outputs and targets are None."""

@@ -19,8 +19,6 @@ from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.planned import Finding, Judgement, claim_outcome, judge
 from fedsim.runs.own_rows import own_means
 
-__all__: list[str] = []
-
 
 class PlannedComparison(NamedTuple):
     """The comparison of a claim's method with one rival in one case."""

@@ -14,8 +14,6 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Interval, over_seeds
 from fedsim.runs.reference import is_reference
 
-__all__: list[str] = []
-
 WORK_FIELDS = ("mean_concurrency", "total_train_seconds")
 
 

@@ -8,8 +8,6 @@ from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups
 from fedsim.runs.grouping.origins import named_groups
 
-__all__: list[str] = []
-
 
 def data_findings(groups: Groups) -> list[str]:
     """Return a line for each finding of the data check. Those of folds that differ only in numbers are one."""

@@ -21,8 +21,6 @@ from fedsim.runs.grouping.paired import Sample, Value
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.own_rows import is_judged_on_other_sites, own_means
 
-__all__: list[str] = []
-
 COSTS = {cost.ranked.key: cost for cost in costs.COSTS if cost.ranked}
 """The costs by which methods are ranked, by the key of the ranking."""
 

@@ -14,8 +14,6 @@ from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.meanings import labelled_title, readable_name
 from fedsim.runs.own_rows import OWN_ROWS
 
-__all__: list[str] = []
-
 
 class Outcome(NamedTuple):
     """A case, and the attributes of its report that tables and figures need."""

@@ -15,8 +15,6 @@ from fedsim.runs.grouping.groups import Groups, distinctions, settings_of_groups
 from fedsim.runs.grouping.labels import is_within, sort_key, strategy_name
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, short_name
 
-__all__: list[str] = []
-
 
 class Heading(NamedTuple):
     """The heading of a column in two levels. The lower one is a value of the ``setting``, if there is one."""

@@ -39,8 +39,6 @@ from fedsim.runs.reference import REFERENCES, reference_of
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__: list[str] = []
-
 POOLED, ALONE = REFERENCES
 
 MOST_ROWS = 20

@@ -16,8 +16,6 @@ from scipy.special import stdtr, stdtrit
 
 from fedsim.runs.grouping.paired import ALPHA, POWER
 
-__all__: list[str] = []
-
 FEWEST_UNITS = 10
 """A difference on fewer units gets no interval."""
 

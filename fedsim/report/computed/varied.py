@@ -10,8 +10,6 @@ from fedsim.report.computed.measures import COSTS
 from fedsim.report.computed.outcome import Outcome
 from fedsim.runs.grouping.ranking import Ranking
 
-__all__: list[str] = []
-
 
 class Ablation(NamedTuple):
     """The ranking of the values for one method, by the measure with the key ``measure``."""

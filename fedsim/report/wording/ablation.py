@@ -16,8 +16,6 @@ from fedsim.report.wording.sentences import named, named_few
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.rounding import NONE
 
-__all__: list[str] = []
-
 
 def ablation_verdict(found: Sequence[Ablation]) -> list[str]:
     """Return a sentence for each scenario and measure: for which methods the values differ significantly."""

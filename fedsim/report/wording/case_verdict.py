@@ -17,9 +17,6 @@ from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.paired import FEWEST_SEEDS, Estimate
 from fedsim.runs.grouping.ranking import Ranking
 
-__all__: list[str] = []
-
-
 _MISS = Gap(Estimate(0, 0, 0), "misses the target", "", "")
 
 Behind = Sequence[tuple[Outcome, str]]

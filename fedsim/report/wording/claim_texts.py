@@ -22,8 +22,6 @@ from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text
 from fedsim.runs.own_rows import OWN_ROWS
 
-__all__: list[str] = []
-
 
 def claim_paragraphs(results: Sequence[ClaimResult]) -> list[list[str]]:
     """Return for each claim its outcome and a line for each comparison, and then a note on the correction."""

@@ -13,8 +13,6 @@ from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups
 from fedsim.runs.results import setting_or_choice
 
-__all__: list[str] = []
-
 _SHARES = ("validation", "client_validation", "client_test", "server_examples")
 
 

@@ -13,8 +13,6 @@ from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.runs.grouping.paired import Estimate, neutral_value
 from fedsim.runs.grouping.ranking import Ranking
 
-__all__: list[str] = []
-
 CORRECTED = "after the correction for multiple comparisons"
 
 

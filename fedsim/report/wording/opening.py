@@ -11,8 +11,6 @@ from fedsim.core.errors import one_line
 from fedsim.core.warning_kinds import by_kind
 from fedsim.report.wording.tables import TextTable
 
-__all__: list[str] = []
-
 VERDICT_LINES, OVERVIEW_WIDTH = 6, 100
 """A verdict has at most so many sentences, and so many lines of this width."""
 

@@ -19,8 +19,6 @@ from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text, r
 from fedsim.runs.meanings import labelled_title, readable_name
 from fedsim.runs.reference import is_reference
 
-__all__: list[str] = []
-
 LAST_FIFTH = "over the last fifth of the run"
 
 SIMULATED_FIFTH = "over the last fifth of simulated time"

@@ -19,8 +19,6 @@ from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import NONE, decimals_for, interval_decimals, number_text, rounded
 from fedsim.runs.guarantee import Guarantee
 
-__all__: list[str] = []
-
 NARROW_LABEL = 10
 """A longer label would widen the columns below it."""
 

@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from fedsim.core.name_lists import joined
 from fedsim.data.summary import counted
 
-__all__: list[str] = []
-
 MOST_NAMES = 4
 """A list with more labels is shortened."""
 

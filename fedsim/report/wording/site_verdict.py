@@ -15,8 +15,6 @@ from fedsim.report.wording.sentences import MOST_NAMES, named, named_few
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.site_records import IF_NOT_TRAINED
 
-__all__: list[str] = []
-
 DATA_WARNINGS = "Read the warnings about the data first."
 
 _DETECTABLE = "; the smallest detectable gain is "

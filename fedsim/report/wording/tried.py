@@ -12,8 +12,6 @@ from fedsim.report.wording.tables import TextTable
 from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.meanings import label_or_key
 
-__all__: list[str] = []
-
 
 def choice_table(choices: Mapping[str, Choice], labels: Mapping[str, str] | None = None) -> TextTable:
     """Return the table with a row for each candidate, given the choice of each method by its label.

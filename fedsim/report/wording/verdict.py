@@ -29,8 +29,6 @@ from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import rounded
 from fedsim.runs.reference import is_reference
 
-__all__: list[str] = []
-
 MORE_SEEDS = Aside(f"Run a new study with at least {FEWEST_SEEDS} seeds.")
 
 _TOO_MANY_MISSES = "Too many runs miss the target; lower it, or raise the budget."

@@ -47,8 +47,6 @@ from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
 from fedsim.runs.reference import is_reference
 
-__all__: list[str] = []
-
 RATIOS: Literal["ratios"] = "ratios"
 """The name of the figure of ratios, and of its panel beside curves."""
 

@@ -17,9 +17,6 @@ from fedsim.report.writing.formats import all_digits, inert, inert_value
 from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.ranking import Ranking
 
-__all__: list[str] = []
-
-
 CLAIMS_FILE = "report_claims.csv"
 
 _PAIR_COLUMNS = (

@@ -15,8 +15,6 @@ from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.folds import fold_of, seed_of
 from fedsim.runs.grouping.ranking import Ranking
 
-__all__: list[str] = []
-
 SEEDS_FILE = "report_seeds.csv"
 
 _COLUMNS = "case scenario group seed fold measure metric target value missed step compared_by better ranked"

@@ -9,8 +9,6 @@ from collections.abc import Iterable, Iterator
 from fedsim.report.wording.opening import counted_warnings
 from fedsim.runs.loading import print_warning
 
-__all__: list[str] = []
-
 
 def print_by_kind(lines: Iterable[str], listed_in: object) -> None:
     """Print the worst warning of each kind with their count, or all if they are not ``listed_in`` a file or object."""

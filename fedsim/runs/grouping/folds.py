@@ -9,8 +9,6 @@ from typing import TypeVar
 from fedsim.core.errors import FedsimError
 from fedsim.runs.results import Run
 
-__all__: list[str] = []
-
 Item = TypeVar("Item")
 
 

@@ -14,8 +14,6 @@ from typing import Literal, NamedTuple
 import numpy as np
 from scipy.special import stdtr, stdtrit
 
-__all__: list[str] = []
-
 ALPHA = 0.05
 """The largest probability with which a comparison of equal methods claims any difference."""
 

@@ -25,8 +25,6 @@ from fedsim.runs.grouping.paired import (
     neutral_value,
 )
 
-__all__: list[str] = []
-
 Finding = Literal["confirmed", "contradicted", "undecided"]
 
 

@@ -8,8 +8,6 @@ from statistics import median_high
 
 from fedsim.runs.grouping.paired import Estimate
 
-__all__: list[str] = []
-
 NONE = "-"
 """Text for a number that does not exist."""
 

@@ -22,8 +22,6 @@ from fedsim.simulation.program import ServerProgram
 if TYPE_CHECKING:
     from fedsim.simulation.engine import Simulation
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class Introduction:

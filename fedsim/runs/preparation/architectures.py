@@ -19,8 +19,6 @@ from fedsim.simulation.compatibility import check
 from fedsim.simulation.submodels import job_of
 from fedsim.strategy import Strategy
 
-__all__: list[str] = []
-
 
 def assign_architectures(problem: Problem, system: System, strategy: Strategy, randomness: Randomness) -> None:
     """Do so for a prepared problem and prepared devices, if the problem has several architectures.

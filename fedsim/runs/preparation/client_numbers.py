@@ -17,8 +17,6 @@ from fedsim.problems.labelled import LabelledProblem, client_number
 from fedsim.problems.models import Architectures
 from fedsim.strategy import Strategy
 
-__all__: list[str] = []
-
 
 def check_client_numbers(problem: Problem, system: System, strategy: Strategy, attack: Attack) -> None:
     """Warn of each list by client, and each list of ids, that does not reach the clients that the user may mean."""

@@ -18,8 +18,6 @@ from fedsim.devices.traces import _Matching
 from fedsim.problems import Problem
 from fedsim.strategy import Strategy
 
-__all__: list[str] = []
-
 
 class _File(NamedTuple):
     """A partition, a graph or a table, with its names in the order in which they become clients by position."""

@@ -11,8 +11,6 @@ from fedsim.problems import ScheduleOnly
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.program import ServerProgram
 
-__all__: list[str] = []
-
 MANY_EVALUATIONS, MOST_EVALUATIONS = 1e3, 1e6
 """More evaluations during one local step get a warning, and are rejected. Each adds a row to the table ``metrics``."""
 

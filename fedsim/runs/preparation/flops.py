@@ -26,8 +26,6 @@ from fedsim.simulation.engine import Simulation
 from fedsim.simulation.submodels import job_of
 from fedsim.simulation.task_flops import Counts, ModelFlops, TaskFlops
 
-__all__: list[str] = []
-
 _REMEDY = "give those of a forward and backward pass of one example, such as compute.flops=1e8"
 
 

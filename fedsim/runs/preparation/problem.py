@@ -18,8 +18,6 @@ from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.strategy import Strategy
 from fedsim.training.native import kernel_for
 
-__all__: list[str] = []
-
 
 def needs_of(strategy: Strategy) -> RunNeeds:
     """Return what the local rules of a strategy need from a problem."""

@@ -28,8 +28,6 @@ from fedsim.runs.trained.stored_parts import build_part
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import weakly
 
-__all__: list[str] = []
-
 
 def prepare_server_examples(sim: Simulation) -> None:
     """Set ``sim.examples_at_server`` if the problem has ``server_examples``.

@@ -7,8 +7,6 @@ from fedsim.devices.traces import TraceCompute
 from fedsim.local_rules.terms import terms_of
 from fedsim.simulation.engine import Simulation
 
-__all__: list[str] = []
-
 
 def time_local_rule(sim: Simulation) -> None:
     """Give the steps of a calibration's devices the time of the strategy's local rules."""

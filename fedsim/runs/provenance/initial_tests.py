@@ -17,8 +17,6 @@ from fedsim.runs.provenance.traits import LABELS
 from fedsim.runs.results import Run
 from fedsim.runs.trained.saved_encoding import _run_of
 
-__all__: list[str] = []
-
 _OTHER_ROWS = "its run held out other rows; to test on those, set"
 _OF_THE_TEST_SET = tuple(f"data.{each}" for each in ("fold", "folds", "test_share", "group", "time", "hold_out"))
 _OF_THE_CLIENTS = ("clients", "problem.validation", "problem.server_examples")

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-__all__: list[str] = []
-
 BASE_DATA = "base_data"
 """Key of an identity whose problem extends the ``prepare`` of its base class: ``data_sha256`` and
 ``data_depends_on_seed`` of that class."""

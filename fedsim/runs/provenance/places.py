@@ -10,8 +10,6 @@ from fedsim.runs.provenance.named_files import READERS
 from fedsim.runs.provenance.stored_files import code_versions, file_hashes
 from fedsim.runs.settings import find_setting
 
-__all__: list[str] = []
-
 DATA_PATHS = ("data.path", "data.images")
 """The hash of the data stands for these."""
 

@@ -26,8 +26,6 @@ from fedsim.strategy import Reference
 if TYPE_CHECKING:
     import pyarrow as pa
 
-__all__: list[str] = []
-
 JACKKNIFE_PARTS, JACKKNIFE_SITES = 20, 20
 """The parts into which the test rows of a site are divided, in runs with folds or at most so many clients."""
 

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
     from fedsim.runs.storage.directory import RunDirectory
 
-__all__: list[str] = []
-
 TABLE = "client_metrics"
 PROGRESS = ("round", "time", "updates")
 

@@ -6,8 +6,6 @@ import contextlib
 import shutil
 from pathlib import Path
 
-__all__: list[str] = []
-
 LARGEST_STATE = 256 * 10**6
 """The most bytes for one run."""
 

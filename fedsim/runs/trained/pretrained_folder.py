@@ -24,8 +24,6 @@ from fedsim.problems.pretrained.pretrained_start import change_unit
 from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.runs.trained.shared_weights import share_weights, sweeps_of
 
-__all__: list[str] = []
-
 logger = logging.getLogger("fedsim")
 
 BILINEAR, BICUBIC = 2, 3

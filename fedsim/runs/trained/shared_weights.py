@@ -10,8 +10,6 @@ from pathlib import Path
 from fedsim.core.files import read_yaml
 from fedsim.problems.pretrained.pretrained_start import ADAPTER_CONFIG
 
-__all__: list[str] = []
-
 WEIGHTS = "model*.safetensors"
 
 _STAGES = ("tuning", "final")

@@ -27,8 +27,6 @@ from fedsim.problems.pretrained.reasoning import Reasoning
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.runs.trained.new_inputs import TEXTS_AT_ONCE, _lines_or_given, _of_each_table, _table, _texts
 
-__all__: list[str] = []
-
 
 def predict_texts(
     module: Any, model: Any, given: Any, encoding: Encoding, interface: ModelInterface

@@ -11,8 +11,6 @@ from torch.nn import functional
 
 from fedsim.training.native.loading import compiled, instruction_sets
 
-__all__: list[str] = []
-
 Padding = tuple[int, int]
 
 

@@ -25,8 +25,6 @@ from fedsim.core.snapshot import (
 from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.provenance.code.imported_files import files_of_module
 
-__all__: list[str] = []
-
 
 def _is_stale(path: str, present: Source) -> bool:
     imported = imported_text(path)

@@ -15,8 +15,6 @@ from fedsim.runs.provenance.code.imported_files import imports_of
 from fedsim.runs.provenance.named_files import file_sha256
 from fedsim.runs.provenance.stored_files import CodeVersion
 
-__all__: list[str] = []
-
 PREFIX = "fedsim/strategies/"
 """The beginning of their names, as in an installed package."""
 
