@@ -64,8 +64,8 @@ _SOURCE = r" \(([^()]* \d{4})(?:, arXiv [\d.]+|, DOI ([^()\s]+))?\)"
 """The end of a strategy's summary, such as "(Nguyen et al. 2022)" or "(Nguyen et al. 2022, arXiv 2106.06639)"."""
 
 
-def run_help(folder: Path | None = None) -> str:
-    """Return the text of ``fedsim run --help``, which is the same in every ``folder``."""
+def run_help() -> str:
+    """Return the text of ``fedsim run --help``."""
     lines = [
         "usage: fedsim run [-m] [key=value ...]",
         "",

@@ -117,7 +117,7 @@ def _parsed_yaml(text: str) -> bytes:
         raise ValueError(error_text(error)) from None
 
 
-def yaml_text(value: Any, sort_keys: bool = False) -> str:
+def yaml_text(value: Any) -> str:
     """Return a value of plain types as YAML without anchors, which :func:`read_yaml` can read."""
     import yaml
 
@@ -125,7 +125,7 @@ def yaml_text(value: Any, sort_keys: bool = False) -> str:
         def ignore_aliases(self, data: Any) -> bool:
             return True
 
-    text: str = yaml.dump(value, Dumper=Dumper, sort_keys=sort_keys)
+    text: str = yaml.dump(value, Dumper=Dumper, sort_keys=False)
     return text
 
 

@@ -15,8 +15,6 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.devices.flop_compute import FlopCompute
 
-__all__ = ["DEVICE_CLASSES", "DeviceClass", "DeviceCompute"]
-
 
 class DeviceClass(NamedTuple):
     """The measured speed and power of a kind of device. Powers without a source are NaN."""

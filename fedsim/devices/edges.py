@@ -21,8 +21,6 @@ from fedsim.devices.graphs import Graph, in_order, warn_of_parts
 from fedsim.devices.names import ClientNames, plain_id, positions_of
 from fedsim.topology import Adjacency, Topology, _graph, equal_shares
 
-__all__ = ["EdgeFile"]
-
 PEER_COLUMNS = (
     ("source", "target"), ("source", "destination"), ("src", "dst"), ("from", "to"), ("node1", "node2"),
     ("peer1", "peer2"), ("fromnodeid", "tonodeid"), ("sourceid", "targetid"), ("u", "v"), ("v1", "v2"),

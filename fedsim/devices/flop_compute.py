@@ -21,8 +21,6 @@ from fedsim.core.event_queue import Nanoseconds, nanoseconds
 from fedsim.core.randomness import Draw, Ids
 from fedsim.devices.compute import Compute
 
-__all__ = ["FlopCompute", "Flops"]
-
 
 class Flops(NamedTuple):
     """Floating-point operations for one example."""

@@ -29,8 +29,6 @@ from fedsim.topology import (
     has_unit_columns,
 )
 
-__all__ = ["Graph"]
-
 ROUNDING = 0.02
 """How far from 1 the sum of a row of rounded mixing weights may be."""
 

@@ -31,9 +31,9 @@ Point = tuple[float, Estimate]
 """A position on the x axis, and the estimate there."""
 
 
-def row_label(label: str, looks: Looks, inches: float = LABEL_INCHES) -> str:
+def row_label(label: str, looks: Looks) -> str:
     """Return the text beside the row of a method in :func:`draw_ratios`."""
-    return wrapped(looks.texts[label], inches)
+    return wrapped(looks.texts[label], LABEL_INCHES)
 
 
 def ratio_rows(ranking: Ranking, looks: Looks) -> list[str]:

@@ -16,7 +16,7 @@ from matplotlib.transforms import offset_copy
 
 from fedsim.plots.fonts import one_font_warning
 from fedsim.plots.lines import Looks
-from fedsim.plots.style import FONT, figure_of, group_line, ink, title_size
+from fedsim.plots.style import FONT, figure_of, ink, title_size
 from fedsim.plots.text import ZERO_WIDTH_SPACE, fitted, text_width, wrapped
 from fedsim.plots.theme import font_size, magnification
 
@@ -79,14 +79,6 @@ def add_legend(figure: Figure, handles: Sequence[Artist], title: str = "") -> No
     # tight_layout leaves no room for a figure's legend, but for this blank label. With y, our own layout ignores it.
     blank = figure.supxlabel("\n", y=0, fontsize=size, usetex=False)
     blank.set_fontsize(size * max(1, pixels / blank.get_window_extent().height))
-
-
-def add_group_legend(figure: Figure, labels: Iterable[str], title: str = "") -> None:
-    """Add a legend of the groups, if there are several, with the lines of the first panel that shows all of them."""
-    lines: Sequence[Artist] = [group_line(index, label) for index, label in enumerate(labels)]
-    drawn = (ax.get_legend_handles_labels()[0] for ax in figure.axes)
-    lines = next((handles for handles in drawn if len(handles) == len(lines)), lines)
-    add_legend(figure, lines if len(lines) > 1 else [], title)
 
 
 @one_font_warning()

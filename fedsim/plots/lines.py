@@ -171,12 +171,6 @@ class Looks:
         return lines
 
 
-def group_lines(groups: Groups) -> dict[str, Line2D]:
-    """Return a line without points for each group, by label, in its default look."""
-    looks = Looks(groups)
-    return {label: looks.line(label) for label in groups}
-
-
 def _in_study(label: str, run: Run) -> str:
     """Return the label that a study has given to a group's method, without the case; otherwise the group's label."""
     return run.method if isinstance(run, ListedRun) and label in (run.label, f"{run.label}, {run.study}") else label

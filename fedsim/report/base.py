@@ -29,7 +29,6 @@ from fedsim.report.wording.opening import Block, Opening, counted_warnings, warn
 from fedsim.report.wording.paper import paper_tables
 from fedsim.report.wording.tables import PaperTable, TextTable
 from fedsim.report.writing.figures import Panel, save_both
-from fedsim.report.writing.formats import FORMATS as FORMATS
 from fedsim.report.writing.formats import as_markdown, markdown_lists
 from fedsim.report.writing.latex import as_paper_latex
 from fedsim.report.writing.page import as_cell

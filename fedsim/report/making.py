@@ -42,8 +42,6 @@ from fedsim.runs.grouping.stored_study import Notice, StoredStudy
 from fedsim.runs.loading import Warn, print_warning
 from fedsim.runs.meanings import label_or_key
 
-__all__ = ["make_report"]
-
 _TRIED = "Number of hyperparameter settings tried"
 
 _CRITERIA = {

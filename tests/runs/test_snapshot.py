@@ -18,7 +18,7 @@ from fedsim.configuration.constructors import locate
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.snapshot import Snapshot, Source, adopt_snapshot, current_snapshot, keeping
 from fedsim.pool.user_modules import DriversModules, pack_module
-from fedsim.runs.provenance.code.hashes import own_code
+from fedsim.runs.provenance.code.hashes import code_entries
 from fedsim.runs.provenance.code.imported_files import files_of_module
 from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.classes import with_classes
@@ -210,7 +210,9 @@ def test_a_loaded_module_may_have_lost_its_file():
     importlib.invalidate_caches()
     importlib.reload(module)
     with one_version():
-        assert {"kept_rate.py", "kept_value.py"} & own_code({}, [module.Ours()]).keys() == {"kept_value.py"}
+        assert {"kept_rate.py", "kept_value.py"} & code_entries({}, [module.Ours()])["own_code"].keys() == {
+            "kept_value.py"
+        }
 
 
 EDITING = """

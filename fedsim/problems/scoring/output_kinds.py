@@ -281,9 +281,6 @@ OUTPUT_KINDS: dict[str, OutputKind] = {
 }
 """The outputs for each kind of targets. The first kind of a problem is its default."""
 
-DEFAULTS = {name: (next(iter(each.losses)), next(iter(each.metrics))) for name, each in OUTPUT_KINDS.items()}
-"""The default loss and metric for each kind of targets."""
-
 
 def output_kind(targets: str) -> OutputKind:
     """Return the kind for a value of ``targets``, and reject an unknown one."""

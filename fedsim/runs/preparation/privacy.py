@@ -58,10 +58,8 @@ REMEDIES = {
 """What an epsilon may not cover, with the reason and the remedy."""
 
 
-def prepare_privacy(sim: Simulation, resumed: Any = None) -> None:
+def prepare_privacy(sim: Simulation) -> None:
     """Set up the accountant, choose the noise, and with ``privacy.noise_by=server`` add it to the strategy's mean.
-
-    ``resumed`` is the directory of a run that goes on.
 
     Raises:
         ConfigError: if the strategy does not use a plain mean of updates with equal weights, if the privacy budget is
@@ -74,7 +72,7 @@ def prepare_privacy(sim: Simulation, resumed: Any = None) -> None:
         inputs = {key: each for key, each in problem.encoding.inputs.items() if key != RANGES}
         problem.encoding = replace(problem.encoding, inputs=inputs)
     if isinstance(privacy, ExampleNoise):
-        examples.prepare_examples(sim, privacy, resumed)
+        examples.prepare_examples(sim, privacy)
     elif any(rule._private is not None for rule in sim.strategy.jobs.values()):
         raise ConfigError("local: this object has trained with privacy=examples in another run; create a new one")
     if not isinstance(privacy, GaussianNoise) or accountant is None:
