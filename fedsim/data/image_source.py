@@ -23,11 +23,6 @@ class ImageSource(Recorded):
         std: standard deviation, in the form of ``mean``; None for that of the training images.
     """
 
-    # For subclasses of users that do not call the constructor.
-    augment: tuple[str, ...] | None = None
-    mean: list[float] | None = None
-    std: list[float] | None = None
-
     def __init__(
         self, augment: list[str] | str | None = None, mean: list[float] | float | None = None,
         std: list[float] | float | None = None,

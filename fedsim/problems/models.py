@@ -101,8 +101,6 @@ class Mlp(Recorded, Model):
         dropout: probability that the output of a hidden unit is set to 0 in a training step, in [0, 1).
     """
 
-    dropout = 0.0  # for stored models, and subclasses that do not call the constructor
-
     def __init__(self, hidden: list[int] | int = 200, batch_norm: bool = False, dropout: float = 0.0) -> None:
         widths = list(hidden) if isinstance(hidden, Sequence) and not isinstance(hidden, str) else [hidden]
         if not widths:

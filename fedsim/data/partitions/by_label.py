@@ -119,10 +119,6 @@ class Pathological(Partition):
         seed: fixes the partition and the held-out examples for all seeds of the run; None for the run's seed.
     """
 
-    # For stored partitions, and subclasses that do not call the constructor.
-    sigma = 0.0
-    minimum = 1
-
     def __init__(
         self,
         classes_per_client: int = 2,
