@@ -70,6 +70,7 @@ class DriversModules(MetaPathFinder, Loader):
                 raise failure
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        """Return the spec of one of the driver's modules; None for any other."""
         if fullname not in self._names:
             return None
         if fullname not in self.received:
@@ -77,6 +78,7 @@ class DriversModules(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self)
 
     def exec_module(self, module: ModuleType) -> None:
+        """Fill a module with the variables that the driver has sent."""
         variables, unsent = unpack_with_code(self.received[module.__name__])
         vars(module).update(variables)
         if unsent:

@@ -20,15 +20,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
-from types import SimpleNamespace
 from typing import Any, ClassVar, Self
 
 import numpy as np
 from numpy.typing import NDArray
-from typing_extensions import override
 
-from fedsim.core.costs import JOULES, optional_costs
+from fedsim.core.costs import optional_costs
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.state import RunState
 from fedsim.simulation.stop import Stop
@@ -39,18 +36,6 @@ class AccountedRun(RunState):
     """The state of a run with its accounts, and what these may read of its tasks and messages."""
 
     accounts: Accounts
-
-    @property
-    @override
-    def meter(self) -> Any:
-        """Readings of the energy so far: ``joules()``, ``per_client()``, ``has_used(joules)``; None without any."""
-        if (account := self.accounts.by_column.get(JOULES)) is None:
-            return None
-        return SimpleNamespace(
-            joules=partial(account.total, self),
-            per_client=partial(account.client_columns, self),
-            has_used=partial(account.has_used, self),
-        )
 
     @abstractmethod
     def open_tasks(self) -> Iterable[LiveTask]:

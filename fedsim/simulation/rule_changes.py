@@ -40,8 +40,6 @@ class RuleChanges:
     """The changes of a strategy's rules since this object was made."""
 
     def __init__(self, strategy: Strategy) -> None:
-        self.has_changed = False
-        """Whether a task has had other numbers, besides its learning rate and steps."""
         self._first = {job: copy.copy(rule) for job, rule in strategy.jobs.items()}
         self._first_numbers = {job: _numbers(rule) for job, rule in strategy.jobs.items()}
         self._evidence = {job: _evidence(rule) for job, rule in strategy.jobs.items()}
@@ -113,11 +111,10 @@ class RuleChanges:
         """Return the state for :meth:`restore`."""
         jobs = [job for job in strategy.jobs if job in self._first]
         changes = {job: _differences(self._first_numbers[job], _numbers(strategy.jobs[job])) for job in jobs}
-        return {"has_changed": self.has_changed, "changes": changes}
+        return {"changes": changes}
 
     def restore(self, sim: RunState, snapshot: dict[str, Any]) -> None:
         """Go on after the strategy was restored."""
-        self.has_changed = snapshot["has_changed"]
         for job, changes in snapshot["changes"].items():  # those of an observer are in no other part
             rule = sim.strategy.jobs[job]
             for name, value in _differences(_numbers(rule), changes).items():
@@ -154,7 +151,6 @@ class RuleChanges:
                 if not hasattr(self._first[job], name):
                     sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
         if unplanned(numbers):
-            self.has_changed = True
             try:
                 check_numbers(self._first[job], numbers)
             except ConfigError as error:

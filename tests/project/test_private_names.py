@@ -13,17 +13,16 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.private_names import OF_RAY, OF_TORCH, WHILE_RUNNING
 from torch import nn
 
 import fedsim
-from fedsim.core import internals as of_torch
-from fedsim.pool import internals as of_ray
 
 PACKAGE = Path(fedsim.__file__).parent
 INSTANCES = {"torch.nn.Module": nn.Module, "torch.nn.Conv2d": lambda: nn.Conv2d(1, 1, 1)}
 LISTED = {
     word
-    for names in (of_torch.NAMES, of_ray.NAMES, of_ray.WHILE_RUNNING)
+    for names in (OF_TORCH, OF_RAY, WHILE_RUNNING)
     for owner, each in names.items()
     for word in (*owner.split("."), *each.split())
 }
@@ -35,8 +34,7 @@ def is_private(name: str) -> bool:
 
 @cache
 def sources() -> dict[str, str]:
-    lists = {Path(each.__file__) for each in (of_torch, of_ray)}
-    return {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py") if path not in lists}
+    return {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py")}
 
 
 @cache
@@ -82,7 +80,7 @@ def _path(node: ast.expr, aliases: dict[str, str]) -> str:
     return aliases.get(node.id, node.id) if isinstance(node, ast.Name) else ""
 
 
-@pytest.mark.parametrize("names", [of_torch.NAMES, of_ray.NAMES])
+@pytest.mark.parametrize("names", [OF_TORCH, OF_RAY])
 def test_the_library_has_each_name(names: dict[str, str]) -> None:
     for path, each in names.items():
         owner = INSTANCES[path]() if path in INSTANCES else pkgutil.resolve_name(path)
@@ -90,7 +88,7 @@ def test_the_library_has_each_name(names: dict[str, str]) -> None:
 
 
 def test_ray_has_the_names_that_it_sets_while_it_runs() -> None:
-    for path, each in of_ray.WHILE_RUNNING.items():
+    for path, each in WHILE_RUNNING.items():
         assert set(each.split()) <= set(re.findall(r"\w+", inspect.getsource(pkgutil.resolve_name(path)))), path
 
 
@@ -107,5 +105,5 @@ nn.utils._d(core.e, layer._state_dict_hooks, getattr(layer, "_flat_weights"), jo
 def test_the_source_uses_exactly_the_listed_names() -> None:
     unlisted = {(file, name) for file, text in sources().items() for name in private_names(text) if name not in LISTED}
     assert unlisted == set()
-    defining = {word for path in of_ray.WHILE_RUNNING for word in path.split(".")}  # the source need not import these
+    defining = {word for path in WHILE_RUNNING for word in path.split(".")}  # the source need not import these
     assert LISTED - defining - set(re.findall(r"\w+", "\n".join(sources().values()))) == set()

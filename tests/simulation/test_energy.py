@@ -33,6 +33,10 @@ LTE = 1.28804, 0.05197, 0.43839
 LTE_WAKE, LTE_TAIL = 1.2107 * 0.2601, 1.06 * 11.576
 
 
+def joules_of(sim):
+    return sim.accounts.by_column["joules"].total(sim)
+
+
 def simulated(strategy, costs, stop, clients=1, cohort=10, problem=None, devices=None, **more):
     system = fedsim.System(**{"compute": ConstantCompute(0.1), **(devices or {})}, costs=costs)
     problem = problem or fedsim.ScheduleOnly()
@@ -129,7 +133,7 @@ def test_readings_grow_and_change_no_later_one():
             FedBuff(fedsim.LocalSGD(steps=5), buffer_size=4), Energy(3, radio="wifi"), fedsim.Stop(time_limit=30), 6, 4,
             devices=rough_devices(), eval_every=0, observer=observer,
         )
-        for observer in (None, lambda sim: readings.append(sim.meter.joules()))
+        for observer in (None, lambda sim: readings.append(joules_of(sim)))
     ]  # fmt: skip
     assert readings == sorted(readings)
     assert runs[0].clients.joules.tolist() == runs[1].clients.joules.tolist()
@@ -159,7 +163,7 @@ def test_a_budget_ends_the_run_and_a_larger_one_continues_with_the_same_bits(tmp
         return simulated(strategy, costs, fedsim.Stop(joules=joules), 6, 4, devices=rough_devices(), **more)
 
     readings, kept = [], {"out": tmp_path, "checkpoint": CheckpointSchedule(keep_final=True)}
-    first = run(100, **kept, observer=lambda sim: readings.append(sim.meter.joules()))
+    first = run(100, **kept, observer=lambda sim: readings.append(joules_of(sim)))
     assert first.summary["stopped"] == "joules"
     assert readings[-2] < 100 <= readings[-1]
     continued, whole = run(300, **kept, resume=True), run(300)
@@ -194,7 +198,7 @@ def test_a_budget_ends_the_run_in_the_first_instant_that_reaches_it(kind, radio)
         return simulated(strategy, Energy(3, radio=radio), stop, 5, 5 if kind == "gossip" else 2, **more)
 
     readings = []
-    run(fedsim.Stop(rounds=12), lambda sim: readings.append((sim.now, sim.meter.joules())))
+    run(fedsim.Stop(rounds=12), lambda sim: readings.append((sim.now, joules_of(sim))))
     for _, joules in (readings[len(readings) // 2], readings[-2]):
         assert run(fedsim.Stop(joules=joules)).summary["time"] == next(at for at, each in readings if each >= joules)
 
@@ -295,7 +299,7 @@ def test_no_kind_of_energy_passes_a_budget_unnoticed(radio, watts):
         return simulated(ticking, with_radio(radio, watts), stop, devices=devices, eval_every=0, observer=observer)
 
     readings = []
-    run(fedsim.Stop(time_limit=3), lambda sim: readings.append((sim.now, sim.meter.joules())))
+    run(fedsim.Stop(time_limit=3), lambda sim: readings.append((sim.now, joules_of(sim))))
     for _, joules in (each for each in readings if each[1] > 1e-6):
         assert run(fedsim.Stop(joules=joules)).summary["time"] == next(at for at, each in readings if each >= joules)
 

@@ -68,11 +68,9 @@ def _group_quota(group: Path) -> float:
 
 
 def total_memory() -> float:
-    """Return the size of this machine's main memory in bytes; infinity if unknown."""
-    try:
-        import psutil
-    except ImportError:
-        return math.inf
+    """Return the size of this machine's main memory in bytes."""
+    import psutil
+
     return float(psutil.virtual_memory().total)
 
 

@@ -145,7 +145,8 @@ class SharedDict(MutableMapping[Any, Any]):
     def __contains__(self, key: Any) -> bool:
         return self._original(key) in self.shared
 
-    def get(self, key: Any, default: Any = None) -> Any:  # the inherited one would fill a defaultdict
+    def get(self, key: Any, default: Any = None) -> Any:
+        """Return the copy of a value. The inherited method would fill a defaultdict."""
         return self._copy(self.shared.get(self._original(key), default))
 
     def __iter__(self) -> Iterator[Any]:
@@ -155,6 +156,7 @@ class SharedDict(MutableMapping[Any, Any]):
         return len(self.shared)
 
     def copy(self) -> dict[Any, Any]:
+        """Return a plain dictionary of the copies."""
         return dict(self)
 
     def __copy__(self) -> SharedDict:

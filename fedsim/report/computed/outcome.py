@@ -90,6 +90,7 @@ class Outcome(NamedTuple):
 
 
 def capitalized(text: str) -> str:
+    """Return a text with a capital first letter, and the others as they are."""
     return text[:1].upper() + text[1:]
 
 

@@ -4,8 +4,6 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
 
 ``summary.json`` has these where they apply:
 
-- ``changed_rule``: the strategy has changed a number of its local rule
-- ``followed_direction``: the two forms of a local step differed
 - ``special_cases``: what the run has met, such as ``not_deterministic`` on a GPU; see ``fedsim/core/special_cases.py``
 
 ``manifest.json`` has:
