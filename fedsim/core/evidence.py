@@ -9,13 +9,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import os
 import sys
+import time
+from argparse import Namespace
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from itertools import islice
 from pathlib import PurePath
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from torch import Tensor, nn
@@ -64,11 +67,14 @@ def evidence_in(
         with contextlib.suppress(Exception):  # a user's object may raise anything, and must still be usable
             if sizes is not None and isinstance(value, (dict, list)):
                 sizes[key] = len(value)
-            if has_text(value) and not (is_given or key.endswith(_ADDED_NAMES)):
+            if is_clock_reading(value):
+                continue
+            is_object = isinstance(value, tuple) and hasattr(value, "_fields")
+            if has_text(value) and not (is_object or is_given or key.endswith(_ADDED_NAMES)):
                 found[key] = text_hash(list(value) if is_list(value) else value)
             elif isinstance(value, (*SCALARS, PurePath, *DTYPES)):
                 found[key] = shortened(scalar(value))
-            elif is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value):
+            elif _is_flat_list(value) and not is_object:
                 found[key] = shortened(list(map(scalar, value)))
             elif isinstance(value, Tensor):
                 found |= {} if value.ndim else {key: scalar(value.item())}
@@ -79,7 +85,7 @@ def evidence_in(
                 seen[id(value)] = value
                 entries = list(islice(_entries(value).items(), room))
                 room -= len(entries)
-                is_given &= isinstance(value, (dict, list, tuple)) and not hasattr(value, "_fields")
+                is_given &= isinstance(value, (dict, list, tuple)) and not is_object
                 waiting += [(f"{key}.{name}", each, depth + 1, is_given) for name, each in entries if _is_visible(name)]
     return found
 
@@ -89,6 +95,40 @@ def has_text(value: Any) -> bool:
     items = value if is_list(value) and len(value) <= MOST else [value]
     is_plain = all(isinstance(each, (*SCALARS, PurePath)) for each in items)
     return is_plain and any(isinstance(each, (str, PurePath)) and not isinstance(each, Enum) for each in items)
+
+
+def is_clock_reading(value: Any) -> bool:
+    """Return whether a number is a ``time.time()`` within the life of this process, which no other start can have."""
+    return type(value) in (int, float) and value > 1e9 and _start_of(os.getpid()) <= value <= time.time()
+
+
+@functools.cache
+def _start_of(process: int) -> float:
+    import psutil
+
+    return float(psutil.Process(process).create_time()) - 2  # Linux knows the time of its boot only to the second
+
+
+def globals_of_script(classes: Iterable[type]) -> dict[str, Any]:
+    """Return the global variables that the methods of a script's classes read, except those of libraries."""
+    found = {}
+    for cls in dict.fromkeys(base for each in classes for base in each.__mro__ if base.__module__ == "__main__"):
+        members = [each.fget if isinstance(each, property) else each for each in vars(cls).values()]
+        members = [inspect.unwrap(each) for each in members if inspect.isroutine(each)]  # type: ignore[arg-type]
+        for method in (each for each in members if isinstance(each, FunctionType)):
+            variables = method.__globals__
+            found |= {name: variables[name] for name in sorted(global_names(method.__code__) & variables.keys())}
+    return {f"__main__.{name}": each for name, each in found.items() if _is_visible(name) and _may_be_option(each)}
+
+
+def _may_be_option(value: Any) -> bool:
+    if isinstance(value, (*SCALARS, PurePath, Namespace, SimpleNamespace)) or is_list(value) or is_dict(value):
+        return True
+    return (value if isinstance(value, (type, FunctionType)) else type(value)).__module__ == "__main__"
+
+
+def _is_flat_list(value: Any) -> bool:
+    return is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value)
 
 
 def _is_visible(name: Any) -> bool:

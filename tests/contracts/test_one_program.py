@@ -5,8 +5,10 @@ from __future__ import annotations
 import importlib
 import json
 import random
+import runpy
 import shutil
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -126,7 +128,8 @@ def test_a_string_is_allowed_by_its_name_and_a_number_for_one_pair(command, monk
 
 @pytest.mark.parametrize("command", [sweep, study])
 def test_what_does_not_count_stops_nothing(command, tmp_path, monkeypatch):
-    more = "BEGAN = time.time()\n_HIDDEN = JOB\nresume = JOB\nHERE = os.path.dirname(__file__)\nJOB = ''"
+    more = "BEGAN, RUN = time.time(), time.perf_counter()\n"
+    more += "_HIDDEN = JOB\nresume = JOB\nHERE = os.path.dirname(__file__)\nJOB = ''"
     program(more=more)
     command([0, 1])
     monkeypatch.setenv("TEST_JOB_ID", "17")
@@ -164,6 +167,71 @@ def test_an_assignment_of_the_script_stops_before_any_run_but_state_does_not(sta
     with pytest.raises(fedsim.ConfigError, match=r"one_method.STEP 1.0 -> 0.0\), but each run imports"):
         start(given, out="second")
     assert not models("second")
+
+
+SCRIPT = """
+import argparse, time, typing
+import fedsim
+
+class Login(typing.NamedTuple):
+    token: str
+
+parser = argparse.ArgumentParser()
+for name, default in dict(step=0.1, seed=0, rounds=2, out="").items():
+    parser.add_argument(f"--{name}", type=type(default), default=default)
+parser.add_argument("--resume", action="store_true")
+args, BEGAN, LOSSES = parser.parse_args(), time.time(), []
+
+class Ours(fedsim.Synchronous):
+    def __init__(self, login):
+        super().__init__()
+        self.login, self.began = login, time.perf_counter()
+
+    def aggregate(self, fed, replies):
+        LOSSES.append(time.time() - BEGAN)
+        return fed.model + args.step * fedsim.mean_update(replies, "samples")
+
+fedsim.simulate(
+    Ours(Login("made-up-secret")), fedsim.Quadratic(), clients=3, stop=fedsim.Stop(rounds=args.rounds), seed=args.seed,
+    out=args.out, resume=args.resume, checkpoint=fedsim.CheckpointSchedule(keep_final=True),
+)
+"""
+
+
+def test_the_globals_that_the_class_of_a_script_reads_are_part_of_its_program(monkeypatch):
+    def script(words):
+        monkeypatch.setattr(sys, "argv", ["train.py", *words.split()])
+        runpy.run_path("train.py", run_name="__main__")
+
+    Path("train.py").write_text(SCRIPT)
+    for words in ("--seed 0 --out runs/a", "--seed 1 --out runs/b", "--seed 2 --step 0.9 --out runs/c"):
+        script(words)
+    assert rows("runs") == {"__main__.args.step=0.1": [0, 1], "__main__.args.step=0.9": [2]}
+    Path("runs/a").rename("runs/moved")
+    with pytest.raises(fedsim.ConfigError, match=r"\(__main__.args.step 0.1 -> 0.9\)"):
+        script("--out runs/moved --resume --rounds 4 --step 0.9")
+    script("--out runs/moved --resume --rounds 4")
+    assert not [path for path in Path("runs").rglob("*") if path.is_file() and b"made-up-secret" in path.read_bytes()]
+
+
+def test_a_deeply_nested_value_counts():
+    program(more="DEEP = dict(fed=dict(server=dict(step=dict(size=CONFIG.pop('mode')))))\nCONFIG['mode'] = 'plain'")
+    sweep([0])
+    Path("config.json").write_text(json.dumps({"rate": 1.0, "mode": "half"}))
+    with pytest.raises(fedsim.ConfigError, match=r"the string one_method.DEEP.fed.server.step.size"):
+        sweep([0, 1])
+
+
+def test_a_time_stamp_that_a_given_class_uses_is_no_edit():
+    for seeds in ([0], [0, 1]):
+        began = time.time()
+
+        class Timed(fedsim.Synchronous):
+            def aggregate(self, fed, replies, began=began):
+                return fed.model + 0 * began
+
+        runs = fedsim.sweep(HERE, SETTINGS | {"strategy": Timed}, seed=seeds, rounds=1, out="out")
+    assert len(runs) == 2
 
 
 def test_after_an_upgrade_a_sweep_only_reports_or_stops(capsys):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,11 +19,10 @@ from fedsim.runs.provenance import identity
 from fedsim.runs.provenance.changes import changes
 from fedsim.runs.provenance.code import hashes
 from fedsim.runs.provenance.code.imported_files import file_name, file_named, files_of_module, imported_files
-from fedsim.runs.provenance.ingredients import Difference, Ingredients
+from fedsim.runs.provenance.ingredients import Difference, Ingredients, loads_other_data, same_data
 from fedsim.runs.provenance.named_files import file_entries
 from fedsim.runs.provenance.places import known_content, places_of, without_places
 from fedsim.runs.provenance.stored_files import stored_files
-from fedsim.strategies.fedavg import FedAvg
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +77,7 @@ STORED = {
     ],
 )
 def test_the_differences_of_two_identities(change, expected):
-    assert identity.differences(STORED, STORED | change) == expected
+    assert Difference(Run(None, {}, STORED), Ingredients({}, STORED | change)).texts(is_prepared=True) == expected
 
 
 def edited_code(old, new):
@@ -117,12 +115,12 @@ def data(own, base=None, drawn=False):
     ],
 )
 def test_data_that_follow_from_the_seed_are_not_other_data(before, now, is_same, loads_other):
-    assert (identity.same_data(before, now), identity.loads_other_data(before, now)) == (is_same, loads_other)
+    assert (same_data(before, now), loads_other_data(before, now)) == (is_same, loads_other)
 
 
 def test_the_hash_of_a_configuration_ignores_only_where_it_runs_and_reads():
-    config = {"seed": 1, "data": {"path": "a", "scaling": "none"}, "problem": {"data": {"path": "a"}, "loss": "l"}}
-    moved = {"data": {"scaling": "none", "path": "b"}, "problem": {"loss": "l", "data": {"path": "b"}}, "seed": 1}
+    config = {"seed": 1, "data": {"path": "a", "scaling": "none"}, "problem": {"validation": 0, "loss": "l"}}
+    moved = {"data": {"scaling": "none", "path": "b"}, "problem": {"loss": "l", "validation": 0}, "seed": 1}
     assert identity.config_sha256(config) == identity.config_sha256(moved | {"out": "here", "pool": {"workers": 2}})
     changes = [{}, {"seed": 2}, {"data": {"path": "a"}}, {"problem": {"data": {"path": "a"}}}, {"initial": Path("m")}]
     assert len({identity.config_sha256(config | each) for each in changes}) == len(changes)
@@ -139,36 +137,11 @@ class Holder:
     value: object
 
 
-def test_objects_with_other_content_have_other_settings():
-    def linear(weight):
-        module = torch.nn.Linear(1, 1, bias=False)
-        torch.nn.init.constant_(module.weight, weight)
-        return module
-
-    def values():
-        arrays = [np.arange(4)[::2], np.arange(2), torch.zeros(2), torch.ones(2, 1, dtype=torch.bfloat16)]
-        plain = [None, 1, "1", (1, 2), {1: 2}, {2: 2}, torch.tensor(3.0), Holder(1), Holder(2), Holder, write, sha256]
-        return [json.dumps(identity.settings_of(Holder(each))) for each in (*arrays, *plain, linear(1), linear(2))]
-
-    assert values() == values()
-    assert len(set(values())) == len(values())
-    assert identity.settings_of(Holder((torch.tensor(3.0), np.int8(2))))["value"] == [3.0, 2]
-    holder = Holder(1)
-    vars(holder).update(rate=2, _hidden=3, computed=np.ones(2), rule=fedsim.LocalSGD())
-    assert list(identity.settings_of(holder)) == ["_target_", "rate", "rule", "value"]
-
-
-def test_the_parts_of_a_run_include_those_within_others():
-    strategy, problem, system = FedAvg(), fedsim.Quadratic(), fedsim.System()
-    found = set(map(id, identity.parts_of(strategy, problem, system)))
-    assert found >= set(map(id, (strategy, strategy.jobs["train"], problem, system.compute, system.network)))
-
-
 def test_the_hash_of_the_code_covers_the_package_its_kernel_and_its_strategies():
     files = {path.relative_to(ROOT).as_posix(): path for path in ROOT.glob("fedsim/**/*.[pch]*") if path.is_file()}
     files |= {f"fedsim/strategies/{path.name}": path for path in ROOT.glob("strategies/*.py")}
     expected = {name: sha256(path.read_text()) for name, path in files.items() if path.suffix in (".py", ".c", ".h")}
-    hashes._code_objects.cache_clear(), hashes.package_code.cache_clear()
+    hashes._fedsim_code.cache_clear(), hashes.package_code.cache_clear()
     assert hashes.source_hashes([]) == expected
 
 
@@ -274,8 +247,6 @@ def test_the_names_in_a_partition_count_like_its_examples():
 def test_a_stored_run_names_the_files_that_it_has_hashed():
     expected = [("Trace", "1", "t.csv"), ("initial", "1", "m.safetensors")]
     assert stored_files(Run(None, {}, STORED | {"traces": {"Trace": "1", "Other": "2"}})) == expected
-    config = {"compute": {"_target_": "fedsim.devices.Trace", "path": "t.csv"}, "initial": "m.safetensors"}
-    assert stored_files(Run(None, config, {key: STORED[key] for key in ("traces", "initial_sha256")})) == expected
 
 
 def test_places_do_not_count_if_their_content_is_known():

@@ -161,7 +161,7 @@ def test_numbers_in_modules_are_compared_and_texts_are_not_stored():
     difference = Difference(run, with_flags(**flags, key="other", words=0))
     names = [*(f"args.{name}" for name in flags), "hydra.lr", "scalar", "named.lr"]
     changes = {each.name: each for each in difference.program}
-    assert changes.keys() == {f"made_of.{name}" for name in (*names, "args.key")}
+    assert changes.keys() == {f"made_of.{name}" for name in (*names, "args.key", "named.key")}
     assert (changes["made_of.args.lr"].text, difference.inputs()) == ("made_of.args.lr 0.1 -> 0.2", [])
     large = stored(with_flags())
     assert "secret" not in json.dumps([run.manifest, large.manifest])

@@ -9,7 +9,7 @@ from rich.console import Console
 from support import Given, plain_system
 
 import fedsim
-from fedsim.runs.monitoring import tracking as progress
+from fedsim.runs.monitoring import progress
 from fedsim.strategies.fedavg import FedAvg
 
 

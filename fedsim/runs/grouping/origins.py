@@ -131,8 +131,10 @@ def _difference_line(texts: Mapping[str, str], within: Mapping[str, Sequence[str
 
 def _different_values(runs: Sequence[Run]) -> list[str]:
     """Return the names of the values in the user's modules in which some runs differ."""
-    first, *others = shared_values([run.manifest for run in runs])
-    names = dict.fromkeys(name for own in others for name in first | own if own.get(name) != first.get(name))
+    values = shared_values([run.manifest for run in runs])
+    columns = {name: [each.get(name) for each in values] for own in values for name in own}
+    seeds = [str(run.seed) for run in runs]
+    names = [name for name, column in columns.items() if len(set(column)) > 1 and column != seeds]
     folders: dict[Path | None, Allowed] = {}
     return [name for name in names if not any(name in Allowed.of(run, folders).uncounted for run in runs)]
 

@@ -78,11 +78,10 @@ class FolderProgram:
         Raises:
             ConfigError: if there are such runs, and neither flag is given.
         """
-        found = {}
-        for run, own in changes.items():
-            counting = [each for each in own if trains or self.redo or each.kind != RELEASE]
-            if (objections := self.objections(counting)) and (self.redo or _has_results(run)):
-                found[run] = objections
+        found = {run: self.objections(own) for run, own in changes.items()}
+        found = {run: own for run, own in found.items() if own and (self.redo or _has_results(run))}
+        if not (trains or self.redo) and all(each.kind == RELEASE for own in found.values() for each in own):
+            found = {}
         everything = [each for own in found.values() for each in own]
         if found and not (self.redo or self.allow_changes):
             older = [run for run, own in found.items() if own[0].kind == RELEASE]
