@@ -111,10 +111,10 @@ def _start_of(process: int) -> float:
 
 def globals_of_script(classes: Iterable[type]) -> dict[str, Any]:
     """Return the global variables that the methods of a script's classes read, except those of libraries."""
-    found = {}
+    found: dict[str, Any] = {}
     for cls in dict.fromkeys(base for each in classes for base in each.__mro__ if base.__module__ == "__main__"):
         members = [each.fget if isinstance(each, property) else each for each in vars(cls).values()]
-        members = [inspect.unwrap(each) for each in members if inspect.isroutine(each)]  # type: ignore[arg-type]
+        members = [inspect.unwrap(each) for each in members if inspect.isroutine(each)]
         for method in (each for each in members if isinstance(each, FunctionType)):
             variables = method.__globals__
             found |= {name: variables[name] for name in sorted(global_names(method.__code__) & variables.keys())}

@@ -335,9 +335,10 @@ def test_twins_and_unlike_machines_are_said(tmp_path: Path, capsys: pytest.Captu
     write_run(tmp_path / "a", seed=0, manifest={"model_sha256": "1"})
     write_run(tmp_path / "b", seed=0, manifest={"model_sha256": "2"})
     write_run(tmp_path / "c", seed=1, manifest={"versions": {"torch": "2.5"}, "instruction_set": "avx512"})
-    assert [run.path.name for run in groups_of(tmp_path)["fedavg"]] == ["a", "c"]
+    groups = {label: [run.path.name for run in runs] for label, runs in groups_of(tmp_path).items()}
+    assert groups == {"fedavg": ["a", "c"], "fedavg #2": ["b"]}
     lines = capsys.readouterr().err.splitlines()
-    assert f"{tmp_path / 'a'} kept, {tmp_path / 'b'} left out, though they differ in model_sha256" in lines[0]
+    assert "equal settings and seeds but different results" in lines[0]
     assert any("differ in torch (2.5, 2.9.0)" in line for line in lines)
     assert any("differ in instruction set (avx2, avx512)" in line for line in lines)
 

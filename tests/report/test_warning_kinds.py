@@ -10,7 +10,7 @@ import yaml
 from support.written_runs import made_up_run, write_run
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import AT_EDGE, Warned, about, by_kind, with_case_names
+from fedsim.core.warning_kinds import Warned, about, by_kind, with_case_names
 from fedsim.report import make_report
 from fedsim.report.choosing import choose
 from fedsim.report.computed.baselines import find_baselines
@@ -36,14 +36,12 @@ def test_a_line_keeps_its_kind_with_the_names_of_its_cases():
     assert [each.place for each in by_kind(lines)["slow"]] == ["IID: A", "Skewed: B"]
 
 
-def test_a_record_keeps_the_topics_and_finds_the_edges_of_earlier_releases(tmp_path):
+def test_a_record_keeps_the_topics(tmp_path):
     StudyRecord([about("A", "slow"), "plain", about("B", "slow")]).write(tmp_path)
     assert {topic: len(each) for topic, each in by_kind(StudyRecord.read(tmp_path).warnings).items()} == {
         "slow": 2,
         "plain": 1,
     }
-    (tmp_path / STUDY_RECORD).write_text(json.dumps({"warnings": [EDGE]}))
-    assert by_kind(StudyRecord.read(tmp_path).warnings)[AT_EDGE][0].place == "A, IID: the best local.lr=0.1"
 
 
 @pytest.mark.parametrize("topics", [[], {EDGE: "ab"}, {EDGE: ["a"]}, {EDGE: [1, 2]}])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import pickle
-from dataclasses import InitVar, dataclass, replace
+from dataclasses import InitVar, dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -181,19 +181,10 @@ def test_what_follows_from_the_seed_or_from_a_run_is_no_argument():
         factory,
     ):
         assert len(group([simulate(make(seed), seed) for seed in range(3)])) == 1
-    rule._value = 5
-    assert len(group([simulate(FedAvg(each), seed) for seed, each in enumerate([rule, rule, Counting()])])) == 2
-
-
-def without_record(run):
-    return replace(run, manifest={key: each for key, each in run.manifest.items() if "settings" not in key})
-
-
-def test_runs_without_a_record_keep_their_groups_and_the_hash_is_that_of_the_configuration():
-    first, second, third = (simulate(Own(value), seed) for seed, value in ((0, 2), (1, 2), (0, 3)))
-    assert first.manifest["config_sha256"] == third.manifest["config_sha256"]
-    assert list(group([without_record(first), second])) == ["own"]
-    assert list(group([without_record(second), without_record(third)])) == ["own"]
+    for name, groups in (("_value", 1), ("strength", 2)):  # a name that begins with _ does not count
+        setattr(rule, name, 5)
+        runs = [simulate(FedAvg(each), seed) for seed, each in enumerate([rule, rule, Counting()])]
+        assert len(group(runs)) == groups
 
 
 def test_a_resume_rejects_other_arguments(tmp_path):

@@ -141,7 +141,7 @@ def test_configuration_summary_and_manifest_equal_those_of_the_run(recorded):
     config = yaml.safe_load((out / "config.yaml").read_text())
     assert (config["seed"], config["clients"], config["cohort"]) == (0, 25, 5)
     assert config["faults"]["dropout"] == 0.1
-    assert config["local"]["train"]["lr"] == 0.1
+    assert config["local"]["lr"] == 0.1
     assert {"fedsim", "versions", "instruction_set", "seed", "model_sha256", "events_sha256"} <= set(run.manifest)
     assert run.manifest["clock"] == "virtual"
     assert run.manifest["versions"]["torch"] == metadata.version("torch")

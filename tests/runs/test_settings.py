@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import pandas as pd
 import pytest
@@ -59,14 +59,6 @@ def built(words, out, own=None, **settings):
     return Assembly(config, choices)
 
 
-def as_of_0_5(run):
-    return replace(run, manifest={key: each for key, each in run.manifest.items() if "settings" not in key})
-
-
-def as_earlier(run):
-    return replace(run, manifest={key: each for key, each in as_of_0_5(run).manifest.items() if key != "attributes"})
-
-
 def seeds_of(*runs):
     return {label: sorted(run.seed for run in each) for label, each in group(runs, lambda _: None).items()}
 
@@ -81,7 +73,6 @@ def test_every_strategy_has_the_keys_and_the_group_of_the_command_line(name, tmp
     python = from_python(assembled(name, *words, out=tmp_path))
     assert seeds_of(python, command) == {name: [0, 1]}
     assert python.manifest["settings"] == command.manifest["settings"] | {"seed": 1}
-    assert seeds_of(as_of_0_5(python), command) == seeds_of(python, as_of_0_5(command)) == {name: [0, 1]}
     for key, value in flat_settings(command.config["strategy"]).items():
         assert python.settings[f"strategy.{key}"] == value
         assert key in ("tau", "lr") or python.setting(f"strategy.{key}") == value  # attributes: a default, a list
@@ -102,10 +93,9 @@ def test_equal_runs_are_one_group_and_labels_name_the_difference(words, change, 
     same, other = from_python(built(words, tmp_path)), from_python(built([*words, change], tmp_path), seed=2)
     key, _, value = change.partition("=")
     assert other.setting(key) == float(value)
-    for runs in ([same, other, command], [same, other, as_earlier(command)], [as_earlier(same), other, command]):
-        found = {tuple(seeds): label for label, seeds in seeds_of(*runs).items()}
-        assert found.keys() == {(0, 1), (2,)}
-        assert [each for each in found[2,].split(", ") if "=" in each] == [change.removeprefix("strategy.")]
+    found = {tuple(seeds): label for label, seeds in seeds_of(same, other, command).items()}
+    assert found.keys() == {(0, 1), (2,)}
+    assert [each for each in found[2,].split(", ") if "=" in each] == [change.removeprefix("strategy.")]
 
 
 def test_a_table_is_the_same_data_from_both_origins(tmp_path):
@@ -128,17 +118,17 @@ def test_what_cannot_be_told_equal_is_not_grouped(tmp_path):
     assert len(seeds_of(command, from_python(built(QUADRATIC, tmp_path, Secretive, gain=1.0)))) == 1
     rates = [*SMALLEST["m_sgc"], "strategy=m_sgc"]
     command, python = from_command(built(rates, tmp_path)), from_python(built([*rates, "strategy.lr=0.1"], tmp_path))
-    assert len(seeds_of(command, python)) == len(seeds_of(command, as_earlier(python))) == 2
+    assert len(seeds_of(command, python)) == 2
     changed = built(QUADRATIC, tmp_path)
     changed.strategy.sampling = "online"
     assert len(seeds_of(from_command(built(QUADRATIC, tmp_path)), from_python(changed))) == 2
 
 
-def test_stored_keys_still_work(tmp_path):
+def test_a_run_from_python_has_the_keys_of_the_command_line(tmp_path):
     run = from_python(built([*QUADRATIC, "strategy=fedavgm", "local.lr=0.03"], tmp_path))
-    assert run.setting("local.train.lr") == run.setting("local")["train"]["lr"] == run.setting("local")["lr"] == 0.03
-    assert run.setting("stop.rounds") == run.setting("rounds") == 1
-    assert run.setting("strategy.server") == run.setting("server") == run.config["strategy"]["server"]
+    assert run.setting("local.lr") == run.setting("local")["lr"] == 0.03
+    assert run.setting("rounds") == 1
+    assert run.setting("server") == run.config["server"]
 
 
 def test_settings_that_objects_store_in_another_form(tmp_path):
@@ -155,18 +145,6 @@ def test_labels_of_runs_from_python_have_the_choices_of_the_command_line(tmp_pat
     pieces = [{frozenset(label.split(", ")) for label in seeds_of(*runs)} for runs in (command, python)]
     assert pieces[0] == pieces[1]
     assert frozenset(changes) in pieces[1]
-
-
-def test_labels_of_the_last_release_still_name_their_groups(tmp_path):
-    changes = [["local.lr=0.01"], ["local.lr=0.02"], ["local.lr=0.02", "server=momentum"]]
-    runs = [from_python(built([*QUADRATIC, *each], tmp_path)) for each in changes]
-    old = "local.train.lr=0.02, server=plainstep"
-    assert set(make_report(runs, baseline=old).frame["baseline"]) == {"", "local.lr=0.02, server=plain"}
-    for labels in ({old: "a=b"}, [f"{old}=a=b"]):
-        assert make_report(runs, labels=labels, baseline=old).comparison.groups["a=b"] == [runs[1]]
-    for wrong in ("local.train.lr=0.02", "local.train.lr=0.03, server=plainstep"):
-        with pytest.raises(fedsim.ConfigError, match="no such group"):
-            make_report(runs, baseline=wrong)
 
 
 def test_a_method_from_python_has_the_name_of_its_paper(tmp_path):

@@ -79,7 +79,14 @@ def _with_programs(runs: Sequence[Evidence], folders: dict[Path | None, Allowed]
             if name not in code and name != "fedsim" and (value := allowed.newest(name, value)) != UNSET:
                 program[name] = value
         found.append(each._replace(values=each.values | program | certain, certain={*each.certain, *certain}))
-    return found
+    return _comparable(found) if len({each.get("fedsim") for each in identities}) > 1 else found
+
+
+def _comparable(runs: Sequence[Evidence]) -> list[Evidence]:
+    """Return the evidence of runs of several releases, without the values that only some have read, or hashed."""
+    forms = [{(key, is_text_hash(value)) for key, value in each.values.items()} for each in runs]
+    kept = {key for key, _ in set.intersection(*forms)}.union(*(each.certain for each in runs))
+    return [each._replace(values={key: value for key, value in each.values.items() if key in kept}) for each in runs]
 
 
 def differing(runs: Sequence[Evidence]) -> dict[str, list[str | None]]:

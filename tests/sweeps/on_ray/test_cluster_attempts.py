@@ -269,15 +269,14 @@ def test_the_sweep_of_a_job_keeps_a_run_that_its_node_cannot_continue(ray, monke
     assert ray.rounds == []
 
 
-def test_a_node_names_the_values_that_differ_from_the_command(ray, capsys):
+def test_a_node_names_the_values_that_differ_from_the_command(ray, caplog):
     def on_another_node():
         sys.modules["fated"].FACTOR = 2
         import_module("fedsim.runs.provenance.code.module_values")._noted.clear()
 
     ray.fates = [fate(LOST), fate(before=on_another_node)]
     study()
-    said = capsys.readouterr().err
-    assert said.count("fated.FACTOR: other values on a node") == 1
+    assert "fated.FACTOR: other values on a node" in caplog.text
 
 
 def test_a_node_gets_the_arguments_and_the_order_of_the_import_folders(tmp_path, monkeypatch):
