@@ -86,7 +86,9 @@ def evidence_in(
                 entries = list(islice(_entries(value).items(), room))
                 room -= len(entries)
                 is_given &= isinstance(value, (dict, list, tuple)) and not is_object
-                waiting += [(f"{key}.{name}", each, depth + 1, is_given) for name, each in entries if _is_visible(name)]
+                waiting += [
+                    (f"{key}.{name}", each, depth + 1, is_given) for name, each in entries if _is_read(name, each)
+                ]
     return found
 
 
@@ -118,7 +120,7 @@ def globals_of_script(classes: Iterable[type]) -> dict[str, Any]:
         for method in (each for each in members if isinstance(each, FunctionType)):
             variables = method.__globals__
             found |= {name: variables[name] for name in sorted(global_names(method.__code__) & variables.keys())}
-    return {f"__main__.{name}": each for name, each in found.items() if _is_visible(name) and _may_be_option(each)}
+    return {f"__main__.{name}": each for name, each in found.items() if name[0] != "_" and _may_be_option(each)}
 
 
 def _may_be_option(value: Any) -> bool:
@@ -131,8 +133,10 @@ def _is_flat_list(value: Any) -> bool:
     return is_list(value) and len(value) <= MOST and all(isinstance(each, SCALARS) for each in value)
 
 
-def _is_visible(name: Any) -> bool:
-    return isinstance(name, SCALARS) and (name in _ADDED_NAMES or not str(name).startswith("_"))
+def _is_read(name: Any, value: Any) -> bool:
+    """Return whether an entry is evidence. A private number may be an argument that a constructor has kept."""
+    is_private = str(name).startswith("_") and name not in _ADDED_NAMES
+    return isinstance(name, SCALARS) and not (is_private and has_text(value))
 
 
 def _entries(value: Any) -> Mapping[Any, Any]:

@@ -180,6 +180,7 @@ parser = argparse.ArgumentParser()
 for name, default in dict(step=0.1, seed=0, rounds=2, out="").items():
     parser.add_argument(f"--{name}", type=type(default), default=default)
 parser.add_argument("--resume", action="store_true")
+parser.add_argument("--attempt", type=int, default=1, dest="_attempt")
 args, BEGAN, LOSSES = parser.parse_args(), time.time(), []
 
 class Ours(fedsim.Synchronous):
@@ -210,7 +211,7 @@ def test_the_globals_that_the_class_of_a_script_reads_are_part_of_its_program(mo
     Path("runs/a").rename("runs/moved")
     with pytest.raises(fedsim.ConfigError, match=r"\(__main__.args.step 0.1 -> 0.9\)"):
         script("--out runs/moved --resume --rounds 4 --step 0.9")
-    script("--out runs/moved --resume --rounds 4")
+    script("--out runs/moved --resume --rounds 4 --attempt 2")
     assert not [path for path in Path("runs").rglob("*") if path.is_file() and b"made-up-secret" in path.read_bytes()]
 
 

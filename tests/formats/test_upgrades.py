@@ -108,7 +108,8 @@ def stopped(strategy: fedsim.Strategy, out: str) -> None:
 
 
 def seeds_by_label(*runs: Any) -> dict[str, list[int]]:
-    return {label: [run.seed for run in group] for label, group in as_groups(runs, lambda _: None).items()}
+    groups = as_groups(runs, lambda _: None, allow_changes=True)
+    return {label: [run.seed for run in group] for label, group in groups.items()}
 
 
 def test_a_run_from_python_resumes_after_its_classes_have_gained_settings(install: Install) -> None:
@@ -146,7 +147,7 @@ def test_an_attribute_that_is_not_computed_separates_runs(install: Install) -> N
     plain, assigned = install(OLD).Mine(), sys.modules["upgraded"].Mine()
     assigned.extra = 3
     first = simulate(plain)
-    assert len(seeds_by_label(first, simulate(assigned, seed=1))) == 2
+    assert len(as_groups([first, simulate(assigned, seed=1)], lambda _: None)) == 2
     renamed = install(NEW.replace("self.gain", "self.factor"))
     assert len(seeds_by_label(first, simulate(renamed.Mine(gain=0.9), seed=1))) == 2
     assert len(seeds_by_label(first, simulate(renamed.Mine(), seed=1))) == 1

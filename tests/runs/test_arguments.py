@@ -181,10 +181,8 @@ def test_what_follows_from_the_seed_or_from_a_run_is_no_argument():
         factory,
     ):
         assert len(group([simulate(make(seed), seed) for seed in range(3)])) == 1
-    for name, groups in (("_value", 1), ("strength", 2)):  # a name that begins with _ does not count
-        setattr(rule, name, 5)
-        runs = [simulate(FedAvg(each), seed) for seed, each in enumerate([rule, rule, Counting()])]
-        assert len(group(runs)) == groups
+    rule._value = 5
+    assert len(group([simulate(FedAvg(each), seed) for seed, each in enumerate([rule, rule, Counting()])])) == 2
 
 
 def test_a_resume_rejects_other_arguments(tmp_path):

@@ -127,7 +127,7 @@ def test_a_script_continues_a_sweep_and_runs_a_study(tmp_path_factory: pytest.Te
     script = tmp_path_factory.mktemp("own") / "script.py"
     script.write_text(f"""
 import fedsim
-assert len(fedsim.sweep("rounds=1", "seed=0", "out=sweep")) == 1
+assert len(fedsim.sweep("rounds=1", "seed=0", "out=sweep", allow_changes=True)) == 1
 assert len(fedsim.sweep("rounds=1", "seed=0,1", "out=sweep")) == 2
 assert not fedsim.compare({study(clients=4, cohort=2)!r}, "seed=0").failed
 """)
