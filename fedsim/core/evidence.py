@@ -9,9 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import os
 import sys
-import time
 from argparse import Namespace
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
@@ -23,6 +21,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from fedsim.core.clock_readings import is_clock_reading
 from fedsim.core.descriptions import (
     DTYPES,
     LONGEST,
@@ -97,18 +96,6 @@ def has_text(value: Any) -> bool:
     items = value if is_list(value) and len(value) <= MOST else [value]
     is_plain = all(isinstance(each, (*SCALARS, PurePath)) for each in items)
     return is_plain and any(isinstance(each, (str, PurePath)) and not isinstance(each, Enum) for each in items)
-
-
-def is_clock_reading(value: Any) -> bool:
-    """Return whether a number is a ``time.time()`` within the life of this process, which no other start can have."""
-    return type(value) in (int, float) and value > 1e9 and _start_of(os.getpid()) <= value <= time.time()
-
-
-@functools.cache
-def _start_of(process: int) -> float:
-    import psutil
-
-    return float(psutil.Process(process).create_time()) - 2  # Linux knows the time of its boot only to the second
 
 
 def globals_of_script(classes: Iterable[type]) -> dict[str, Any]:
