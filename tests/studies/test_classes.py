@@ -99,7 +99,7 @@ def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(t
             assert run.manifest[key] == alone.manifest[key]
 
 
-def test_members_get_the_default_dtype_and_report_values_that_they_lack(tmp_path, monkeypatch, capfd):
+def test_members_get_the_default_dtype_but_no_assigned_value(tmp_path, monkeypatch):
     (tmp_path / "tuned_values.py").write_text("class Of:\n    shift = 0.5\n")
     monkeypatch.syspath_prepend(tmp_path)
     values = importlib.import_module("tuned_values")
@@ -107,15 +107,17 @@ def test_members_get_the_default_dtype_and_report_values_that_they_lack(tmp_path
     strategy, values.Of.shift = defined(CELL.replace("return SHIFT * x", body)), 0.25
     torch.set_default_dtype(torch.float64)
     try:
+        with pytest.raises(fedsim.ConfigError, match=r"tuned_values.Of.shift 0.5 -> 0.25"):
+            fedsim.sweep({"strategy": strategy}, problem="quadratic", rounds=1, out=tmp_path / "sweep")
+        values.Of.shift = 0.5
         (run,) = fedsim.sweep({"strategy": strategy}, problem="quadratic", rounds=1, out=tmp_path / "sweep")
     finally:
         torch.set_default_dtype(torch.float32)
         del sys.modules["tuned_values"]
     assert run.finished
-    assert "tuned_values.Of.shift is 0.25 in your program, but 0.5 in the runs" in capfd.readouterr().err
 
 
-def test_a_later_call_names_the_numbers_that_the_program_has_assigned(tmp_path, monkeypatch, capsys):
+def test_a_later_call_names_the_numbers_that_the_program_has_assigned(tmp_path, monkeypatch):
     (tmp_path / "of_plots.py").write_text("WIDTH = 1\n")
     (tmp_path / "assigned.py").write_text(
         "from fedsim.strategies.fedavg import FedAvg\ncfg = {'factor': 1.0, 'built': 0}\n"
@@ -128,9 +130,12 @@ def test_a_later_call_names_the_numbers_that_the_program_has_assigned(tmp_path, 
     try:
         for factor in (1.0, 0.1, 0.1, 1.0):
             used.cfg["factor"] = unused.WIDTH = factor
-            fedsim.compare(study, out=tmp_path / "out", dry_run=True)
-            lines.append(capsys.readouterr().err.partition("has changed ")[2].partition(" since")[0])
+            try:
+                fedsim.compare(study, out=tmp_path / "out", dry_run=True)
+                lines.append("")
+            except fedsim.ConfigError as error:
+                lines.append(str(error).partition("(")[2].partition(")")[0])
     finally:
         del sys.modules["assigned"], sys.modules["of_plots"]
     assert used.cfg["built"] >= 4
-    assert lines == ["", *["assigned.cfg.factor from 1.0 to 0.1"] * 2, ""]
+    assert lines == ["", *["assigned.cfg.factor 1.0 -> 0.1"] * 2, ""]

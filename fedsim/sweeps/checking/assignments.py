@@ -11,6 +11,9 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 
 from fedsim.core.errors import ConfigError
+from fedsim.runs.parts import named_code
+from fedsim.runs.provenance.code.given_code import given_definitions
+from fedsim.runs.provenance.code.imported_files import files_of_module
 from fedsim.runs.provenance.code.module_values import ModuleValues, script_values, values_in
 from fedsim.runs.provenance.code.second_import import differences
 from fedsim.runs.provenance.ingredients import Ingredients
@@ -26,7 +29,7 @@ def check_assignments(present: Iterable[Ingredients]) -> None:
     """
     if not (of_script := script_values()):
         return
-    used = {module_of(file) for each in present for file in each.code}
+    used = _modules_of({dotted for each in present for _, dotted in named_code(each.config)})
     own = {module: values for module, values in of_script.items() if values and module in used}
     if not own or not (changes := differences(fresh := _new_values(own), own)):
         return
@@ -37,6 +40,13 @@ def check_assignments(present: Iterable[Ingredients]) -> None:
             "the module anew; give the value to your class as a setting, or write it into the file and reload the "
             "module; if it affects no result, begin its name with _"
         )
+
+
+def _modules_of(names: Collection[str]) -> set[str]:
+    """Return the user's modules that the code with some dotted names imports. The script may have loaded others."""
+    modules = {name.rpartition(".")[0] for name in names}
+    modules.update(module for each in given_definitions(names).values() for module in each.modules)
+    return {module_of(file) for module in modules for file in files_of_module(module)}
 
 
 def _new_values(modules: Collection[str]) -> ModuleValues:
