@@ -78,16 +78,27 @@ class FolderProgram:
         Raises:
             ConfigError: if there are such runs, and neither flag is given.
         """
-        found = {run: self.objections(own) for run, own in changes.items()}
-        found = {run: own for run, own in found.items() if own and (self.redo or _has_results(run))}
-        if not (trains or self.redo) and all(each.kind == RELEASE for own in found.values() for each in own):
-            found = {}
+        found = self._obstacles(changes, trains)
+        if self.redo:
+            self.allow([])  # saves the names of the values that do not count
+            return {run: [each.name for each in own] for run, own in found.items()}
         everything = [each for own in found.values() for each in own]
-        if found and not (self.redo or self.allow_changes):
+        if found and not self.allow_changes:
             older = [run for run, own in found.items() if own[0].kind == RELEASE]
             raise ConfigError(self._refusal(len(found), everything, _old_defaults(older, wanted), can_redo))
-        self.allow([] if self.redo else everything)
-        return {run: [each.name for each in own] for run, own in found.items()} if self.redo else {}
+        self.allow(everything)
+        return {}
+
+    def _obstacles(self, changes: Mapping[Run, Sequence[Change]], trains: bool) -> dict[Run, list[Change]]:
+        """Return the runs that need one of the two flags, with their :meth:`objections`."""
+        found = {run: objections for run, own in changes.items() if (objections := self.objections(own))}
+        if self.redo:
+            return found
+        found = {run: own for run, own in found.items() if _has_results(run)}
+        is_only_upgrade = all(each.kind == RELEASE for own in found.values() for each in own)
+        if is_only_upgrade and not trains:
+            return {}
+        return found
 
     def _refusal(self, count: int, changes: Sequence[Change], defaults: Sequence[str], can_redo: bool) -> str:
         again = "add --redo to move them aside and train again" if can_redo else "give another folder"
@@ -119,7 +130,7 @@ def shared_changes(stored: Run, present: Iterable[Ingredients]) -> list[Change]:
 
 
 def _old_defaults(older: Sequence[Run], wanted: Iterable[Wanted]) -> list[str]:
-    """Return the overrides with which wanted runs become the stored ones that differ only in what nobody has stated."""
+    """Return overrides that set each changed default back to its value in the stored runs."""
     if not older:
         return []
     alike = defaultdict(list)
