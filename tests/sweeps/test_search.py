@@ -17,6 +17,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.overrides import parse, swept_values
 from fedsim.runs import Run, load_all
 from fedsim.runs.monitoring.progress import SweepProgress
+from fedsim.sweeps.checking.validation import probes
 from fedsim.sweeps.one_run.members import Objective
 
 pytest.importorskip("optuna", reason="optuna is missing; `make setup` installs it")
@@ -134,10 +135,19 @@ def test_both_ends_of_an_interval_and_every_value_of_a_list_are_tried() -> None:
 
 
 @pytest.mark.parametrize(
+    ("sweep", "checked"),
+    [("range(1,9,4)", [1, 5, 9]), ("range(1,8,4)", [1, 5]), ("range(0,0.3,0.1)", [0, 0.1, 0.2, 0.3])],
+)
+def test_a_range_is_checked_with_the_end_that_optuna_includes(sweep, checked) -> None:
+    assert [float(each[0].partition("=")[2]) for each in probes([f"local.lr={sweep}"])] == checked
+
+
+@pytest.mark.parametrize(
     ("arguments", "said"),
     [
         (["seed=0,1", "local.lr=0.1,0.2"], "seed=0,1: must be one value, a search would choose among several"),
         ([], "nothing to choose; write local.lr=interval(0.01,0.3)"),
+        (["local.momentum=range(0,1,0.5)"], "local.momentum=1"),
         (["local.lr=interval(-1,0.5)"], "local.lr=-1.0: must be a number >= 0"),
         (["strategy=fedavg,fedbfuf"], "did you mean 'fedbuff'?"),
         (["strategy=fedavg,fedadam", "server=adam,yogi"], "server=yogi: strategy=fedadam means server=adam"),
