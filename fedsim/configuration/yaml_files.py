@@ -6,15 +6,15 @@ import codecs
 import copy
 import re
 from functools import lru_cache
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import yaml
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
+from typing_extensions import override
 
-from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
 from fedsim.core.snapshot import read_source
 
@@ -24,11 +24,41 @@ SUFFIXES = (".yaml", ".yml")
 MAXIMUM_VALUES = 100_000
 """The largest number of values that the aliases (``*name``) of a file may stand for."""
 
-MAXIMUM_WARNINGS = 10
-"""The largest number of misread values that are named for one file."""
 
-_OTHER_BASE = re.compile(r"[-+]?(0[0_]*[1-7]_*[0-7][0-7_]*|[1-9][\d_]*(:[0-5]?\d)+|\d[\d_]*(:[0-5]?\d)+\.[\d_]*)", re.A)
-"""Numbers in base 8 or 60. Those from 00 to 07 have the same value in base 10."""
+_TAG = "tag:yaml.org,2002:"
+
+_NUMBERS = {
+    "int": r"[-+]?(0|[1-9][0-9_]*|0x[0-9a-fA-F_]+|0b[01_]+)$",
+    "float": r"[-+]?(([0-9][0-9_]*\.[0-9_]*|\.[0-9][0-9_]*)([eE][-+]?[0-9]+)?|[0-9][0-9_]*[eE][-+]?[0-9]+"
+    r"|\.(inf|Inf|INF|nan|NaN|NAN))$",
+}
+"""As on the command line, ``1e-3`` is a number, and ``012`` and ``1:10`` are texts. YAML 1.1 has it the other way."""
+
+
+class SettingsLoader(yaml.SafeLoader):
+    """Reads numbers as the command line does, and dates and keys such as ``no`` as texts. Rejects repeated keys."""
+
+    yaml_implicit_resolvers = {  # noqa: RUF012  PyYAML's own attribute
+        first: [each for each in resolvers if each[0].removeprefix(_TAG) not in (*_NUMBERS, "timestamp")]
+        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    }
+
+    @override
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        node = super().compose_mapping_node(anchor)
+        seen = set()
+        for key, _ in node.value:
+            if key.tag == f"{_TAG}bool":
+                key.tag = f"{_TAG}str"
+            if key.tag == f"{_TAG}str":
+                if key.value in seen:
+                    raise yaml.MarkedYAMLError(problem=f"found duplicate key {key.value}", problem_mark=key.start_mark)
+                seen.add(key.value)
+        return node
+
+
+for _name, _pattern in _NUMBERS.items():
+    SettingsLoader.add_implicit_resolver(_TAG + _name, re.compile(_pattern), list("-+.0123456789"))
 
 
 def decode(content: bytes) -> str:
@@ -63,10 +93,8 @@ def _beginning_of(path: Path) -> bytes:
         return file.read(MAXIMUM_TEXT + 1)
 
 
-def read_settings(path: Path, is_used: bool = True) -> dict[str, Any]:
+def read_settings(path: Path) -> dict[str, Any]:
     """Return the mapping in a yaml file as plain values. References such as ``${seed}`` stay text.
-
-    Values that were probably meant as texts get a warning if the file ``is_used``, and not only searched.
 
     Raises:
         ConfigError: if the file cannot be read; the message names the file and, if possible, the line.
@@ -81,36 +109,18 @@ def read_settings(path: Path, is_used: bool = True) -> dict[str, Any]:
         raise ConfigError(f"{where}: cannot be read as yaml: {what}") from None
     if values is None:
         raise ConfigError(f"{path}: must contain settings as key: value")
-    if is_used:
-        for line in _misread(text)[:MAXIMUM_WARNINGS]:
-            warn_once(f"{path} {line}; to keep it as text, put it in quotes")
     return copy.deepcopy(values)
-
-
-@lru_cache(maxsize=128)
-def _misread(text: str) -> list[str]:
-    """Return a line for each number that YAML 1.1 reads in base 8 or 60, and each key such as ``no``."""
-    lines = []
-    for before, token in pairwise(yaml.scan(text, yaml.SafeLoader)):
-        if not isinstance(token, yaml.ScalarToken) or not token.plain or isinstance(before, yaml.TagToken):
-            continue
-        where, written = f"line {token.start_mark.line + 1}: yaml reads", token.value
-        if _OTHER_BASE.fullmatch(written):
-            lines.append(f"{where} {written} as the number {yaml.safe_load(written)}")
-        elif isinstance(before, yaml.KeyToken) and re.fullmatch("yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF", written):
-            lines.append(f"{where} the key {written} as {str(yaml.safe_load(written)).lower()}")
-    return lines
 
 
 @lru_cache(maxsize=128)
 def _mapping_in(text: str) -> dict[str, Any] | None:
     """Return the mapping in a text, if it has one. Cached: each configuration reads some thirty files of choices."""
     _check_size(text)
-    if not isinstance(yaml.compose(text, yaml.SafeLoader), yaml.MappingNode | None):
+    values = yaml.load(text, SettingsLoader)
+    if not isinstance(values, dict | None):
         return None
-    # Unlike PyYAML, OmegaConf reads 1e-3 as a number and rejects a repeated key.
-    values: Any = OmegaConf.to_container(OmegaConf.create(text))
-    return dict(values)
+    checked: Any = OmegaConf.to_container(OmegaConf.create(values or {}))  # rejects what a configuration cannot hold
+    return dict(checked)
 
 
 def _check_size(text: str) -> None:

@@ -38,10 +38,17 @@ def suggest(name: str, allowed: Iterable[str]) -> str:
 # Each check returns the value in its plain Python type, or raises a ConfigError that names `key`.
 
 
+def reject_truth_value(key: str, value: Any) -> None:
+    """Reject a truth value where a name is expected."""
+    if isinstance(value, bool):
+        raise ConfigError(f"{key}={value}: must be a name; in yaml, a name such as no, yes, on or off needs quotes")
+
+
 def check_choice(key: str, value: Any, allowed: Iterable[str]) -> str:
     """Require one of the names in ``allowed``."""
     names = list(allowed)
     if value not in names:
+        reject_truth_value(key, value)
         raise ConfigError(f"{key}={value}: unknown name, {suggest(str(value), names)}")
     return str(value)
 
@@ -161,6 +168,7 @@ def check_accuracy(key: str, value: float) -> float:
 
 def check_path(key: str, value: Any) -> Path:
     """Require the path of a file or folder, which need not exist; ``~`` is expanded."""
+    reject_truth_value(key, value)
     text = str(value)
     if not isinstance(value, (str, Path)) or not text or "\0" in text:
         raise ConfigError(f"{key}={value}: must be the path of a file or folder")

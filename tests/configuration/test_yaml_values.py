@@ -1,70 +1,88 @@
-"""Values of a yaml file that were probably meant as texts get a warning with their line."""
+"""A value in a yaml file means what it means on the command line."""
 
 from __future__ import annotations
 
-import pytest
-import yaml
+import json
 
-from fedsim.configuration.choices import choices
+import pytest
+from hydra.core.override_parser.overrides_parser import OverridesParser
+
+import fedsim
+from fedsim.cli.deploy import deployment_settings
+from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.files import yaml_text
-from fedsim.core.repeats import run_warnings
-from fedsim.studies.definition.base_files import with_bases
 
 
-def warnings_of(text, folder):
+def read(text, folder):
     (folder / "file.yaml").write_text(text)
-    with run_warnings() as warned:
-        values = read_settings(folder / "file.yaml")
-    return values, [each.removeprefix(f"{folder / 'file.yaml'} ") for each in warned]
+    return read_settings(folder / "file.yaml")
 
 
 @pytest.mark.parametrize(
-    ("line", "read"),
-    [
-        ("site: 012", "012 as the number 10"),
-        ("sites: [007, -0012]", "-0012 as the number -10"),
-        ("site: &first 010", "010 as the number 8"),
-        ("1:10: {}", "1:10 as the number 70"),
-        ("time: 1:00:00", "1:00:00 as the number 3600"),
-        ("time: 0:30.5", "0:30.5 as the number 30.5"),
-        ("NO: 1", "the key NO as false"),
-        ("countries: {on: 1}", "the key on as true"),
-    ],
+    "written",
+    ["012", "007", "-0012", "018", "0", "12", "1_000", "1:10", "1:00:00", "0:30.5", "1e-3", "-.5", "5.", "2024-01-05"],
 )
-def test_the_warning_has_the_line_and_the_value_stays(line, read, tmp_path):
-    values, warned = warnings_of(f"seed: 5\n{line}\n", tmp_path)
-    assert warned == [f"line 2: yaml reads {read}; to keep it as text, put it in quotes"]
-    assert values == yaml.safe_load(f"seed: 5\n{line}\n")
+def test_a_scalar_is_read_as_hydra_reads_it(written, tmp_path):
+    expected = OverridesParser.create().parse_override(f"key={written}").value()
+    values = read(f"key: {written}\nlisted: [{written}]\n", tmp_path)
+    assert repr(values) == repr({"key": expected, "listed": [expected]})
 
 
-@pytest.mark.parametrize(
-    "value",
-    ["'012'", '"1:10"', "!!str 012", "007", "018", "0", "0.012", "012.5", "0x1f", "1:75", "no", "{true: 1}", "1 # 012"],
-)
-def test_other_values_get_none(value, tmp_path):
-    assert warnings_of(f"key: {value}\n", tmp_path)[1] == []
+def test_a_switch_is_a_truth_value_but_a_key_is_text(tmp_path):
+    values = read("NO: yes\ncountries: {on: off, 012: 1, 1:10: 2, 3: 4}\n", tmp_path)
+    assert values == {"NO": True, "countries": {"on": False, "012": 1, "1:10": 2, 3: 4}}
 
 
-def test_files_that_fedsim_writes_get_none(tmp_path):
-    written = {"no": "012", "1:10": ["0:30.5", 10], "flags": {True: "on"}}
-    assert warnings_of(yaml_text(written), tmp_path) == (written, [])
+def test_a_repeated_key_is_refused_but_may_replace_a_merged_one(tmp_path):
+    assert read("a: &a {x: 1, y: 2}\nb: {<<: *a, x: 3}\n", tmp_path)["b"] == {"x": 3, "y": 2}
+    with pytest.raises(fedsim.ConfigError, match="line 2: cannot be read as yaml: found duplicate key no"):
+        read("no: 1\n'no': 2\n", tmp_path)
 
 
-def test_a_long_list_gets_ten(tmp_path):
-    assert len(warnings_of("sites:\n" + "- 012\n" * 50, tmp_path)[1]) == 10
+def test_what_fedsim_writes_is_read_back(tmp_path):
+    written = {"no": "012", "1:10": ["0:30.5", 10, 1e-9, "08"], "flags": {"a": "on", "b": True}}
+    assert read(yaml_text(written), tmp_path) == written
 
 
-def test_only_files_that_are_used_get_one(tmp_path, monkeypatch):
+def test_a_number_with_a_leading_zero_is_decimal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "compose.yaml").write_text("ports: [22:22]\n")
-    (tmp_path / "mine.yaml").write_text("_target_: fedsim.strategies.fedbuff.FedBuff\nbuffer_size: 010\n")
-    (tmp_path / "trial.yaml").write_text("strategy: mine\nclients: 0100\n")
-    (tmp_path / "first.yaml").write_text("seeds: 010\n")
-    with run_warnings() as warned:
-        assert "mine" in choices("strategy", tmp_path)
-        assert not warned
-        compose_run(["experiment=trial.yaml"], tmp_path)
-        with_bases({"base": "first.yaml"}, (tmp_path / "trial.yaml",))
-    assert {each.split()[0].rpartition("/")[2] for each in warned} == {"mine.yaml", "trial.yaml", "first.yaml"}
+    (tmp_path / "mine.yaml").write_text("problem: quadratic\nclients: 020\nlocal.steps: 010\nrounds: 01\nout: 012\n")
+    assert main(["run", "experiment=mine.yaml"]) == 0
+    run = fedsim.load("012")
+    assert (len(run.clients), run.setting("local.steps"), run.summary["round"]) == (20, 10, 1)
+
+
+def test_a_setting_of_a_deployment_is_never_octal():
+    assert deployment_settings(["deployment.node_data=012"]).node_data == "012"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "data.hold_out: NO", "data.hold_out: [SE, NO]", "data.label: no", "data.client: on", "data.exclude: [off]",
+        "group: no", "out: yes", "initial: no", "privacy: no", "strategy.weighting: no",
+    ],
+)  # fmt: skip
+def test_a_truth_value_in_place_of_a_name_is_refused_with_the_advice_to_quote_it(line, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "sites.csv").write_text("site,x,kind\n" + "NO,1,a\nSE,2,b\nDK,3,a\nFalse,4,b\n" * 10)
+    settings = {"data": "table", "data.path": "sites.csv", "data.label": "kind", "data.client": "site", "rounds": 0}
+    lines = [f"{key}: {value}" for key, value in settings.items() if not line.startswith(f"{key}:")]
+    (tmp_path / "mine.yaml").write_text("\n".join([*lines, "partition: natural", "clients: 4", "cohort: 2", line]))
+    assert main(["run", "experiment=mine.yaml"]) == 2
+    error = capsys.readouterr().err.splitlines()[-1]
+    assert line.partition(":")[0] in error
+    assert "quotes" in error
+
+
+def test_a_file_may_have_many_values(tmp_path):
+    shares = [0.5 + client % 5 / 10 for client in range(10_001)]
+    (tmp_path / "many.yaml").write_text(json.dumps({"availability": "bernoulli", "availability.p": shares}))
+    assert read_settings(tmp_path / "many.yaml")["availability.p"] == shares
+
+
+def test_a_leading_zero_reaches_the_setting(tmp_path):
+    (tmp_path / "mine.yaml").write_text("data: table\ndata.path: a.csv\ndata.label: y\ndata.hold_out: 012\n")
+    assert compose_run(["experiment=mine.yaml"], tmp_path)[0]["data"]["hold_out"] == "012"
