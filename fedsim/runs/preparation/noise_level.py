@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import math
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import numpy as np
+
 from fedsim.communication.privacy import Accountant
 from fedsim.core.errors import ConfigError
+from fedsim.core.event_queue import SHORTEST
 from fedsim.devices.availability import Always
 from fedsim.simulation import Stop
 from fedsim.simulation.engine import Simulation
@@ -39,13 +44,30 @@ def choose_noise(accountant: Accountant, strategy: Strategy, stop: Stop, sim: Si
         raise ConfigError(f"privacy.epsilon={target:g}: {name} does not bound how often a client takes part; {remedy}")
     if stop.rounds is None:
         raise ConfigError(f"privacy.epsilon={target:g}: needs the length of the run; set rounds, or {remedy}")
-    releases: float = stop.rounds
+    rounds = stop.rounds if sim is None else min(stop.rounds, _rounds_in_time(sim, strategy))
+    releases: float = rounds
     if accountant.sampling_rate is None and sim is not None and _draws_are_known(sim, strategy):
-        releases = _largest_cost(accountant, _draws(sim, strategy, stop.rounds))
+        releases = _largest_cost(accountant, _draws(sim, strategy, rounds))
     elif accountant.privacy.correlation:
-        releases = _largest_cost(accountant, ([0] for _ in range(stop.rounds)))
+        releases = _largest_cost(accountant, ([0] for _ in range(rounds)))
+    if rounds < stop.rounds:
+        # A run can get further, by chance or with a larger limit, so the budget ends it in time. That happens when
+        # any client's next update could exceed it, which the added release allows for.
+        releases += 1
+        accountant.privacy = dataclasses.replace(
+            accountant.privacy, budget=min(target, accountant.privacy.budget or target)
+        )
     noise_multiplier = accountant.noise_for(releases, target)
     accountant.privacy = dataclasses.replace(accountant.privacy, noise_multiplier=noise_multiplier)
+
+
+def _rounds_in_time(sim: Simulation, strategy: Synchronous) -> int:
+    """Return how many rounds fit into the time limit if each takes one local step of the fastest client."""
+    if sim.limits.time_limit is None or sim.clock != "virtual":
+        return sys.maxsize
+    shortest = float(sim.expected_seconds(np.arange(sim.clients), 1).min())
+    shortest = min(shortest, strategy.round.deadline or math.inf)
+    return math.ceil(sim.limits.time_limit / max(shortest, SHORTEST))
 
 
 def warn_of_spare_noise(sim: Simulation) -> None:
