@@ -18,14 +18,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
-from omegaconf import OmegaConf
-from omegaconf.errors import OmegaConfBaseException
 
 from fedsim.cli.deploy_flags import PORT
 from fedsim.cli.deploy_source import ONE_RUN, settings_of, trusted_run, warn_of_changed_code
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.overrides import warn_of_repeated_keys
+from fedsim.configuration.yaml_files import SettingsLoader
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
 from fedsim.core.process import interruptible
@@ -155,7 +154,9 @@ def _composed(run: Run | None, overrides: list[str], federation: _Federation) ->
     """Return the configuration and the choices of a new or a stored run. By default, each node is a client."""
     if federation.nodes is not None and not any(each.startswith("clients=") for each in overrides):
         overrides = [f"clients={federation.nodes}", *overrides]
-    return compose_command(overrides, ONE_RUN) if run is None else settings_of(run, overrides)
+    if run is None:
+        return compose_command(overrides, ONE_RUN, is_deployment=True)
+    return settings_of(run, overrides)
 
 
 def _check_clients(config: Mapping[str, Any], federation: _Federation) -> None:
@@ -240,9 +241,10 @@ def deployment_settings(words: Sequence[str], before: DeploymentSettings | None 
     """Return the defaults, or the settings ``before``, changed by the overrides ``deployment.*`` among some words."""
     given = [each.removeprefix(SETTING_PREFIX) for each in words if each.startswith(SETTING_PREFIX)]
     try:
-        values = {str(key): value for key, value in OmegaConf.from_dotlist(given).items()}
+        pairs = (each.partition("=") for each in given)
+        values = {key: yaml.load(value, SettingsLoader) for key, _, value in pairs}
         return DeploymentSettings.parse((vars(before) if before else {}) | values)
-    except (yaml.YAMLError, OmegaConfBaseException):
+    except yaml.YAMLError:
         raise ConfigError(f"{' '.join(SETTING_PREFIX + each for each in given)}: cannot be read as key=value") from None
     except ConfigError as error:
         raise ConfigError(f"{SETTING_PREFIX}{error}") from None

@@ -10,6 +10,7 @@ from typing import Any
 
 from fedsim.configuration.choices import EXECUTION, GROUPS, choice_file
 from fedsim.configuration.command_line import compose_command
+from fedsim.configuration.default_rounds import spends_without_limit
 from fedsim.configuration.overrides import parse, read_words
 from fedsim.configuration.resolving import out_path
 from fedsim.configuration.stored import completed, reject_foreign_code
@@ -20,6 +21,7 @@ from fedsim.core.files import read_yaml
 from fedsim.flower.launch.app_files import named_files
 from fedsim.runs import Run, load, preset_values
 from fedsim.runs.grouping.stored_study import StoredStudy
+from fedsim.runs.limits import DEFAULT_ROUNDS
 from fedsim.runs.parts import sections
 from fedsim.runs.trust import has_signed_settings, is_trusted
 
@@ -103,6 +105,9 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
             "rounds=N"
         )
     config |= {group: composed[group] for group in groups} | {"out": out_path(config["out"])}
+    if config["rounds"] is None and "rounds" not in values and spends_without_limit(config):
+        config["rounds"] = DEFAULT_ROUNDS
+        warn_once(f"rounds={DEFAULT_ROUNDS}: ends a private deployment, unless you give rounds or privacy.budget")
     return config, choices | {group: names[group] for group in groups}
 
 

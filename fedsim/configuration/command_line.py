@@ -32,12 +32,15 @@ HYDRA_KEYS = ("hydra.run.dir", "hydra.searchpath")
 _UNUSED_IN_A_RUN = ("mode", "sweeper.params", "callbacks", "job.chdir", "job.env_set", "output_subdir", "verbose")
 
 
-def compose_command(words: Sequence[str], sweep_hint: str) -> tuple[dict[str, Any], dict[str, str]]:
+def compose_command(
+    words: Sequence[str], sweep_hint: str, is_deployment: bool = False
+) -> tuple[dict[str, Any], dict[str, str]]:
     """Return what ``compose_run`` returns, from the words of a command that starts a single run.
 
     Args:
         words: the words of the command line. ``hydra.run.dir`` has the same meaning as ``out``.
         sweep_hint: what to do instead, as the end of the message "several values are a sweep, ...".
+        is_deployment: whether the run is a deployment, which may have another default of ``rounds``.
 
     Raises:
         ConfigError: naming the wrong word.
@@ -55,7 +58,7 @@ def compose_command(words: Sequence[str], sweep_hint: str) -> tuple[dict[str, An
             raise ConfigError(f"{text}: several values are a sweep, {sweep_hint}{hint}")
         if re.match(r"hydra[./]", key) and key not in HYDRA_KEYS:
             raise ConfigError(f"{text}: has no effect in one run, {suggest(key, HYDRA_KEYS)}")
-    config = Composer()(overrides)
+    config = Composer(is_deployment=is_deployment)(overrides)
     _warn_of_hydra_settings(config.hydra)
     values = resolved(config)
     try:

@@ -78,6 +78,7 @@ def _with_removals(
     # Hydra would only delete the key, and with it the value of a preset, such as FedProx's `local.prox`.
     settings = inherited | typed
     plain = compose(_remaining_choices(settings, removed))
+    plain.rounds = "auto"  # its number depends on the other limits
     groups = {key: name for key, name in choice_names(plain.hydra).items() if key in removed}
     others = [each for each in given if each.key_or_group not in groups]
     config, parsed = choose([*parse([f"{key}={name}" for key, name in groups.items()]), *others])

@@ -20,6 +20,8 @@ Values = dict[str, Any]
 
 OLD_DEFAULTS: list[tuple[str, str, Any]] = [
     # A changed default is one line: the stored name of the class, or "" for the top level; the setting; its old value.
+    ("", "rounds", 100),
+    ("", "eval_every", 1),
     ("", "patience", None),
     ("", "joules", None),
     ("", "eval_seconds", None),

@@ -59,6 +59,8 @@ def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
     kept = ~np.isnan(values)
     if "client_" not in metric and not re.match("personal_|train_(?!set_)", metric):
         kept[np.flatnonzero(kept)[-1] :] = True
+    if x == "round" and (kept & ~run.within_rounds).any():  # some metrics are only measured at the end
+        kept &= ~run.within_rounds
     xs, values = xs[kept], values[kept]
     is_last = np.append(np.diff(xs) > 0, True)  # of several evaluations at one position, the last one counts
     return xs[is_last], values[is_last]

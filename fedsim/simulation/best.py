@@ -47,7 +47,7 @@ class BestModel:
         """Number of evaluations of new models since the best one."""
         self.unchanged = 0
         """Number of evaluations since the last one of a new model; several in one round count as one."""
-        self._round: float | None = None
+        self.last_round: float | None = None
         """Round of the last evaluation."""
         self._last: tuple[float | None, float | None] | None = None
         """Version of the model and value of the metric in the last evaluation."""
@@ -63,8 +63,8 @@ class BestModel:
         # The value is compared, too, because the models of peers and other views can change without a server step.
         before, self._last = self._last, (row.get("version"), value if math.isfinite(value) else None)
         is_new = before != self._last or "version" not in row
-        last_round, self._round = self._round, row.get("round")
-        self.unchanged = 0 if is_new else self.unchanged + (last_round is None or last_round != self._round)
+        earlier, self.last_round = self.last_round, row.get("round")
+        self.unchanged = 0 if is_new else self.unchanged + (earlier is None or earlier != self.last_round)
         if not math.isfinite(value) or (self.row and sign * value <= sign * self.row[name]):
             self.since += is_new
             return

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, Final, Literal
 
 import numpy as np
 import torch
@@ -50,7 +50,17 @@ from fedsim.simulation.personal_measure import (
     with_personal_measure,
 )
 from fedsim.simulation.state import RunState, logger, weakly
-from fedsim.strategy import Reference, Strategy
+from fedsim.strategy import Asynchronous, Peers, Reference, Strategy
+
+AUTO: Final = "auto"
+"""The default of ``eval_every``: after each round, and for new models within a round as time grows."""
+
+Spacing = int | Literal["auto"]
+"""A value of ``eval_every``."""
+
+_TIME_GROWTH = 1.05
+"""With ``auto``, a new model is evaluated if the time has grown by this factor since the last evaluation. The time to a
+target is then about as exact for all methods, and the number of further evaluations grows only with its logarithm."""
 
 _MAXIMUM_UNCHANGED = 1000
 """A run whose only limit is ``patience`` ends after so many evaluations of one model, for example if all updates are
@@ -68,7 +78,7 @@ class Evaluation:
 
     Args:
         sim: state of the run, such as its strategy, problem and model.
-        every: rounds between evaluations; 0 for none.
+        every: rounds between evaluations; 0 for none; ``auto`` for 1, with further evaluations within rounds.
         client_every: rounds between evaluations on held-out examples of clients; 0 for none. Each of these is part of
             the next evaluation that is due, so they are never more frequent than ``every``.
         seconds: time between evaluations, in place of ``every``; None to count rounds. References always count rounds,
@@ -78,14 +88,19 @@ class Evaluation:
     is_at_sites = False
     """Whether the nodes of a deployment measure the metrics of clients, on data of their own."""
 
-    def __init__(self, sim: AccountedRun, every: int, client_every: int = 0, seconds: float | None = None) -> None:
+    def __init__(self, sim: AccountedRun, every: Spacing, client_every: int = 0, seconds: float | None = None) -> None:
         self.sim = weakly(sim)
-        self.every, self.client_every, self.seconds = every, client_every, seconds
+        self.every = 1 if every == AUTO else every
+        self.client_every, self.seconds = client_every, seconds
+        self.within_rounds = every == AUTO and seconds is None and _may_be_asynchronous(sim.strategy)
+        """Whether new models are also evaluated before their round has ended."""
         self.log = Log(METRIC_COLUMNS)
         """The table ``metrics``."""
         self.latest: dict[str, float] = {}
         """Metrics of the newest evaluation."""
         self.best = BestModel(validation_metric(sim.problem))
+        self.best_of_rounds = BestModel(self.best.metric)
+        """The best of the evaluations of rounds, without its model. Only kept with :attr:`within_rounds`."""
         on_grid = seconds is not None and not isinstance(sim.strategy, Reference)
         self.due: float = 0 if every and not on_grid else math.inf
         """Round of the next evaluation."""
@@ -119,6 +134,7 @@ class Evaluation:
         if self.due_time is not None:
             self.sim.announce(f"eval_seconds={self.seconds:g} has no effect: the app decides when to evaluate", "grid")
         every, self.every, self.due, self.due_time = self.every, 0, math.inf, None
+        self.within_rounds = False
         return every
 
     def evaluate_round(self, round: int) -> None:
@@ -136,6 +152,16 @@ class Evaluation:
         if len(self.log) >= _MANY_ROWS:
             self.sim.announce(f"eval_seconds={self.seconds:g}: has made {_MANY_ROWS} evaluations; raise it", "grid")
         self._evaluate_due(self.sim.round)
+
+    def evaluate_new_model(self) -> None:
+        """Evaluate within a round, if the model is new and enough time has passed."""
+        assert self._evaluated_at is not None
+        time, _, version = self._evaluated_at
+        if self.sim.version != version and self.sim.queue.now > _TIME_GROWTH * time:
+            losses = self.sim.loss_sum, self.sim.loss_count
+            with self.sim.stopwatch.part("evaluation"):
+                self._evaluate(include_clients=False)
+            self.sim.loss_sum, self.sim.loss_count = losses  # the round's `train_loss` is that of all its updates
 
     def _evaluate_due(self, round: int) -> None:
         include_clients = bool(self.client_every) and round >= self._clients_due
@@ -236,11 +262,12 @@ class Evaluation:
         """Return whether the last ``patience`` evaluations of new models were no better than an earlier one."""
         if self.best.metric is not None and self.latest and self.best.metric[0] not in self.latest:
             raise SimulationError(f"patience={patience}: the evaluations have no '{self.best.metric[0]}'; leave it out")
-        if self.best.unchanged >= _MAXIMUM_UNCHANGED:
+        counted = self.best_of_rounds if self.within_rounds else self.best
+        if counted.unchanged >= _MAXIMUM_UNCHANGED:
             limits = {name for name, limit in vars(self.sim.limits).items() if limit is not None}
             if limits <= {"patience", "target"}:
                 return True
-        return self.best.since >= patience
+        return counted.since >= patience
 
     def progress(self) -> tuple[Any, ...]:
         """Return the values with which a row in ``metrics`` begins: time, rounds, updates, and all costs so far."""
@@ -320,7 +347,7 @@ class Evaluation:
         self._first = {name: values[0] for name, values in self._history().items() if values}
         for row in self.log.rows():
             values = zip(self.log.columns, row or (), strict=False)
-            self.best.offer({name: value for name, value in values if value is not None}, lambda: None)
+            self._offer({name: value for name, value in values if value is not None}, lambda: None)
         self.best.restore(snapshot["best"])
 
     def _moment(self) -> Moment:
@@ -408,13 +435,24 @@ class Evaluation:
         _add_metrics(metrics, other_metrics, "the strategy or the clients")
         _add_new(metrics, optional)
         self.add_row(progress, metrics)
-        self.best.offer(dict(zip(self.log.columns, progress, strict=False)) | metrics, partial(self._kept, views))
+        self._offer(dict(zip(self.log.columns, progress, strict=False)) | metrics, partial(self._kept, views))
+
+    def _offer(self, row: Mapping[str, float], model: Callable[[], Tensor | None]) -> None:
+        """Keep an evaluation if it is the best, and count it for ``patience`` if it is the first of its round."""
+        self.best.offer(row, model)
+        if self.within_rounds and row["round"] != self.best_of_rounds.last_round:
+            self.best_of_rounds.offer(row, lambda: None)
 
     def _kept(self, views: Mapping[str, Tensor]) -> Tensor:
         """Return the evaluated model ``[d]`` as a tensor that never changes, if possible without a copy."""
         current = self.sim.current
         model = views.get("global", current)
         return current if model.ndim == 2 or model.equal(current) else model.detach().to(current, copy=True)
+
+
+def _may_be_asynchronous(strategy: Strategy) -> bool:
+    """Return False for a strategy whose rounds are its own server's rounds, and not a count of updates or exchanges."""
+    return isinstance(strategy, Asynchronous | Peers) or not strategy.redefines(Strategy, "rounds")
 
 
 def _strategy_metrics(sim: RunState) -> dict[str, float]:

@@ -7,7 +7,14 @@ from collections.abc import Callable
 from typing import Any
 
 from fedsim.problems import Problem
+from fedsim.simulation.stop import Stop
 from fedsim.strategy import Strategy
+
+
+class ProgramLimits(Stop):
+    """The limits of a :class:`ServerProgram`. There may be none, because the program ends by itself."""
+
+    _needs_limit = False
 
 
 class ServerProgram(Strategy, ABC):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from fedsim.core.checks import check_optional_int, check_optional_number, check_optional_seconds
 from fedsim.core.costs import limited_costs
@@ -25,7 +26,8 @@ class Stop:
         bytes: number of bytes sent, up and down together.
         target: value of the problem's main metric that ends the run: for example an accuracy on validation examples, in
             (0, 1], or for problems with a known solution the ``distance`` from it, which must fall to the target.
-        patience: number of evaluations in a row without a better validation value; an unchanged model does not count.
+        patience: number of evaluations in a row without a better validation value. An unchanged model does not count,
+            nor does an evaluation within a round that ``eval_every="auto"`` adds.
         joules: energy that all clients have used; needs :class:`~fedsim.devices.costs.Energy` in the system.
     """
 
@@ -36,6 +38,8 @@ class Stop:
     target: float | None = None
     patience: int | None = None
     joules: float | None = None
+
+    _needs_limit: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         checked = {
@@ -53,5 +57,5 @@ class Stop:
                 checked[name] = check_optional_number(name, getattr(self, name), above=0)
         for name, value in checked.items():
             object.__setattr__(self, name, value)
-        if all(limit is None for name, limit in checked.items() if name != "target"):
+        if self._needs_limit and all(limit is None for name, limit in checked.items() if name != "target"):
             raise ConfigError("rounds: give at least one of rounds, time_limit, updates, bytes")

@@ -103,17 +103,14 @@ def test_baselines_pair_across_tuned_rates_but_not_across_conditions(tmp_path):
     assert lines == [f"group {fourth}: paired with {first}, although more than the method differs"]
 
 
-def test_a_budget_cut_short_and_several_releases_get_one_line_each(tmp_path):
+def test_several_releases_get_one_line(tmp_path):
     for lr in (1, 2):
         for seed, release in enumerate(("0.1.0", "0.2.0")):
             manifest = {"fedsim": release, "code_sha256": release, "python": f"3.1{seed}", "versions": {}}
-            settings = {"rounds": 100, "time_limit": 300, "lr": lr}
-            path = write_run(tmp_path / f"{lr}{seed}", seed=seed, manifest=manifest, **settings)
-            (path / "summary.json").write_text('{"stopped": "rounds"}')
-    releases, budget, corrections = make_report(tmp_path, allow_changes=True).warnings
+            write_run(tmp_path / f"{lr}{seed}", seed=seed, manifest=manifest, lr=lr)
+    releases, corrections = make_report(tmp_path, allow_changes=True).warnings
     assert "CHANGELOG.md" in corrections
     assert releases.startswith("groups lr=1; lr=2: runs differ in fedsim (0.1.0, 0.2.0), python (3.10, 3.11)")
-    assert budget.startswith("groups lr=1; lr=2: rounds=100 ended the run before time_limit=300; set rounds=null")
 
 
 def test_a_list_of_groups_cannot_lead_out_of_its_folder(tmp_path):

@@ -15,7 +15,6 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.communication.compression import TopK
 from fedsim.communication.privacy import GaussianNoise
-from fedsim.runs.limits import cut_short
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -115,16 +114,6 @@ def test_noise_for_an_epsilon_allows_no_more_rounds() -> None:
     simulate(UNIFORM, "run", {"rounds": 2}, privacy=privacy)
     with pytest.raises(fedsim.ConfigError, match=r"rounds=4: the noise of run was chosen to spend privacy\.epsilon"):
         simulate(UNIFORM, "run", {"rounds": 4}, privacy=privacy, resume=True)
-
-
-def test_the_default_rounds_do_not_cut_a_budget_short_silently(caplog: pytest.LogCaptureFixture) -> None:
-    assert main([*QUICK, "time_limit=1e6", "local.steps=1", "out=run"]) == 0
-    line = fedsim.load("run").summary["cut_short"]
-    assert line == "rounds=100 ended the run before time_limit=1000000; set rounds=null to use the whole budget"
-    assert line in caplog.text
-    assert cut_short({"rounds": 60, "bytes": 9}, {"experiment": "first"}, "rounds")
-    assert not cut_short({"rounds": 60, "bytes": 9}, {}, "rounds")
-    assert not cut_short({"rounds": 100, "updates": 9}, {}, "updates")
 
 
 def test_a_link_to_a_folder_is_a_folder() -> None:

@@ -20,7 +20,7 @@ from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
 from fedsim.report.computed.run_metrics import late_mean, mean_or_nan
-from fedsim.report.computed.targets import Target, choose_target, first_reaching
+from fedsim.report.computed.targets import Target, choose_target, cost_at_target, first_reaching
 from fedsim.runs import Run
 from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import validation_twin
@@ -132,10 +132,12 @@ class Criterion:
         if not run.has_metric(self.column):
             return math.nan
         is_measured = ~np.isnan(run.column(self.column))
+        if self.by == "speed" and self.cost == "rounds":
+            is_measured &= ~run.within_rounds
         values, times = run.column(self.column)[is_measured], run.column("time")[is_measured]
         if self._scores_cost:
-            row = self._row_at_target(run)
-            return math.inf if row is None else float(self._costs(run)[row])
+            reached = cost_at_target(run, self._target, COSTS[self.cost].column)
+            return math.inf if reached is None else reached.value
         if self.by == "speed":
             costs = self._costs(run)[is_measured]
             spans = np.diff(costs, append=max(self.horizon, costs[-1]))
@@ -152,13 +154,14 @@ class Criterion:
     def _costs(self, run: Run) -> Floats:
         return run.column(COSTS[self.cost].column)
 
-    def _row_at_target(self, run: Run) -> int | None:
+    @property
+    def _target(self) -> Target:
         better = "larger" if self.larger_is_better else "smaller"
-        return first_reaching(run, Target(self.column, self.column, self.level, False, better, self.in_a_row))
+        return Target(self.column, self.column, self.level, False, better, self.in_a_row)
 
     def has_missed(self, run: Run) -> bool:
         """Return whether ``speed`` puts a run behind those that reach the target."""
-        return self.by == "speed" and (not run.has_metric(self.column) or self._row_at_target(run) is None)
+        return self.by == "speed" and (not run.has_metric(self.column) or first_reaching(run, self._target) is None)
 
     def loss(self, runs: Sequence[Run]) -> float:
         """Return the mean score of runs, with a sign such that smaller is better; infinity if it is not finite."""

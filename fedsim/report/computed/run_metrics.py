@@ -47,6 +47,7 @@ def late_mean(run: Run, column: str) -> float:
 def late_rows(run: Run, column: str) -> np.ndarray:
     """Return the numbers of the rows that :func:`late_mean` averages."""
     rows = np.flatnonzero(~np.isnan(run.column(column)))
+    rows = rows[~run.within_rounds[rows] | (rows == rows[-1])]  # so that each round has the same weight
     times = run.column("time")[rows]
     # An evaluation at exactly four fifths is left out, however the product is rounded.
     return np.compress(times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1]), rows)

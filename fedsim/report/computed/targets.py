@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
 from fedsim.core.costs import limited_costs, optional_costs
@@ -251,17 +252,37 @@ def _has_diverged(run: Run, column: str) -> bool:
     return not np.isfinite(ends).all() or ends[0] < _initial_value(run, column) or how_diverged(run) is not None
 
 
-def first_reaching(run: Run, target: Target) -> int | None:
-    """Return the first row of the run's history in which the target is reached; None if there is no such row."""
+def first_reaching(run: Run, target: Target, skipped: NDArray[np.bool_] | bool = False) -> int | None:
+    """Return the first row of the run's history in which the target is reached; None if there is no such row.
+
+    ``skipped`` marks the rows that do not count.
+    """
     if target.level is None:
         return None
     values: Floats = run.column(target.selection_column)
     # NumPy compares in the precision of the stored values, so an accuracy of 0.7 in single precision reaches 0.7.
-    measured = np.flatnonzero(~np.isnan(values))
+    measured = np.flatnonzero(~(np.isnan(values) | skipped))
     is_good = (values >= target.level if target.larger_is_better else values <= target.level)[measured]
     so_far = np.concatenate([[0], np.cumsum(is_good)])
     starts = np.flatnonzero(so_far[target.in_a_row :] - so_far[: -target.in_a_row] == target.in_a_row)
     return int(measured[starts[0]]) if starts.size else None
+
+
+def cost_at_target(run: Run, target: Target, column: str) -> Value | None:
+    """Return a cost until a run reached the target; None if it has missed it.
+
+    Rounds are counted at their ends, so that every method has one attempt in each. If only a model within a round
+    has reached the target, that round counts in full.
+    """
+    costs, row = run.column(column), first_reaching(run, target)
+    if row is None:
+        return None
+    if column == "round" and run.within_rounds.any():
+        at_end = first_reaching(run, target, skipped=run.within_rounds)
+        if at_end is None:
+            return Value(float(costs[row] + run.within_rounds[row]), step=1.0)
+        row = at_end
+    return Value(float(costs[row]), step=float(costs[row] - costs[max(0, row - 1)]))
 
 
 def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
@@ -273,11 +294,10 @@ def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
     has_costs = not is_reference(run) and (column not in optional_costs() or run.has_metric(column))
     if target.level is None or not has_costs or not run.has_metric(target.selection_column):
         return None
-    costs, row = run.column(column), first_reaching(run, target)
-    if row is not None:
-        return Value(float(costs[row]), step=float(costs[row] - costs[max(0, row - 1)]))
+    if (reached := cost_at_target(run, target, column)) is not None:
+        return reached
     limits = limited_costs()
     budget = next((run.setting(name) for name, cost in limits.items() if cost.column == column), None)
     gave_up = run.finished and run.summary.get("stopped") not in (*limits, "target")
     least = budget if gave_up and isinstance(budget, (int, float)) else 0
-    return Value(max(float(costs[-1]), float(least)), missed=True)
+    return Value(max(float(run.column(column)[-1]), float(least)), missed=True)

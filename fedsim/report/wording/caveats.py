@@ -21,7 +21,6 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, prefer_finished, without_references
 from fedsim.runs.grouping.origins import named_groups, release_warnings
-from fedsim.runs.limits import cut_short
 from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites, may_train_on_test_set
 from fedsim.runs.site_records import IF_NOT_TRAINED, NO_SITE_EVALUATES, named_clients, site_records, site_warnings
 from fedsim.runs.within_sites import BY_CHANCE, far_lower_within_sites
@@ -35,8 +34,6 @@ def run_warnings(groups: Groups) -> list[str]:
     affected: dict[str, dict[str, None]] = defaultdict(dict)
     for label, runs in groups.items():
         for run in runs:
-            if line := cut_short(run.config, run.manifest.get("choices"), run.summary.get("stopped")):
-                affected[Warned(line, "rounds ended the run before its budget")][label] = None
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
             for line in (*_of_test_rows_and_sites(run), *_of_determinism(run), *_of_bypasses(run), *_of_schedule(run)):

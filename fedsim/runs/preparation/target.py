@@ -7,9 +7,10 @@ from fedsim.core.directions import assume_direction, direction, has_known_word, 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.problems import Problem
 from fedsim.simulation.best import validation_metric
+from fedsim.simulation.evaluation import Spacing
 
 
-def check_target(problem: Problem, target: float, eval_every: int) -> None:
+def check_target(problem: Problem, target: float, eval_every: Spacing) -> None:
     """Reject a target if no evaluation can show that it is reached.
 
     Raises:
@@ -29,7 +30,7 @@ def check_target(problem: Problem, target: float, eval_every: int) -> None:
         check_accuracy("target", target)
 
 
-def check_patience(problem: Problem, patience: int, eval_every: int) -> None:
+def check_patience(problem: Problem, patience: int, eval_every: Spacing) -> None:
     """Reject ``patience`` if no evaluation on validation data can show an improvement.
 
     Raises:
