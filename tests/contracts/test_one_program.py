@@ -268,11 +268,23 @@ def test_a_changed_default_is_named_with_the_override_that_keeps_the_runs(comman
     assert stamps("out") == before
 
 
+def test_the_default_rounds_of_a_stored_sweep_with_a_budget_are_named(capsys):
+    words = ["run", "-m", "problem=quadratic", "clients=3", "cohort=2", "updates=6", HERE, "seed=0,1", "out=out"]
+    assert main([*words, "rounds=100"]) == 0
+    for path in Path("out").rglob("manifest.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"fedsim": "0.13.9"}))
+    assert main(words) == 2
+    assert "or --allow-changes rounds=100 to keep them" in capsys.readouterr().err
+
+
 def test_a_stored_study_of_the_last_release_is_reported_and_stops_for_more_seeds(capsys):
     shutil.copytree(unpacked("0.13.0"), ".", dirs_exist_ok=True)
     before = stamps("study/complete")
-    assert main(["compare", "study.yaml", "out=study/complete", HERE]) == 0
-    assert main(["compare", "study.yaml", "out=study/complete", HERE, "seed=0,1,7"]) == 2
+    words = ["compare", "study.yaml", "out=study/complete", HERE]
+    assert main(words) == 2
+    assert "--allow-changes eval_every=1 to keep them" in capsys.readouterr().err
+    assert main([*words, "eval_every=1"]) == 0
+    assert main([*words, "eval_every=1", "seed=0,1,7"]) == 2
     assert "another program (fedsim 0.13.0 -> " in capsys.readouterr().err
     assert stamps("study/complete") == before
 

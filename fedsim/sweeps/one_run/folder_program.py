@@ -141,7 +141,8 @@ def _old_defaults(older: Sequence[Run], wanted: Iterable[Wanted]) -> list[str]:
     for run in older:
         stored, candidates = _flat(run.config), []
         for settings, stated in alike[run.manifest["choices"].get("strategy"), run.seed]:
-            keys = [key for key in stored if settings.get(key, stored[key]) != stored[key] and not is_limit(key)]
+            keys = [key for key in stored if settings.get(key, stored[key]) != stored[key]]
+            keys = [key for key in keys if not (is_limit(key) and key in stated)]  # the command may raise a budget
             if stated.isdisjoint(keys) and not any(key.endswith("._target_") for key in keys):
                 candidates.append(keys)
         overrides |= {key: stored[key] for key in min(candidates, key=len, default=())}
