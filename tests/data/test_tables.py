@@ -98,7 +98,6 @@ REPORTED: dict[str, tuple[Callable[[], str], str]] = {
     ),
     "signs among few numbers": (lambda: cells(lambda at: ["-", "-", 1, 2][at % 4]), "becomes categories"),
     "numbers of dates": (lambda: table("Date,label", lambda at: f"{45300 + at},{at % 2}"), "numbers of dates"),
-    "stray quotation marks": (lambda: cells(lambda at: {3: '"x', 6: 'y"'}.get(at, "z")), "whole rows in row 5"),
     "subtotals": (lambda: cells(lambda at: "x" if at % 10 else "Subtotal"), "3 rows with 'Subtotal'"),
     "unusual dates": (lambda: cells(lambda at: f"{at % 3 + 1}. Mai 2024"), "may hold dates"),
     "comments": (lambda: table("# a,b,c\na,b,y", lambda at: f"1,2,{at % 2}"), "1 row above the header"),

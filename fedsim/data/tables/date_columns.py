@@ -18,15 +18,18 @@ SAMPLE = 10_000
 """Number of different texts that decide whether a column holds dates."""
 
 
-def holds_dates(table: Table, name: Any, is_known: NDArray[np.bool_]) -> bool:
-    """Return whether a column holds dates, given which of its different texts are no missing values."""
+def holds_dates(table: Table, name: Any, is_known: NDArray[np.bool_], is_time: bool = False) -> bool:
+    """Return whether a column holds dates, given which of its different texts are no missing values.
+
+    If it ``is_time`` of the rows, it cannot hold codes, so further forms count, such as ``4 Mar 24``.
+    """
     texts, codes = table.texts(name)
 
     def are_dates(positions: NDArray[Any]) -> bool:
         known = [texts[each].strip() for each in positions[is_known[positions]][:SAMPLE]]
         if not known or 2 * sum(bool(dates.WHOLE_DATE.fullmatch(each)) for each in known) > len(known):
             return True
-        if not all(map(dates.looks_like_date, known)):
+        if not is_time and not all(map(dates.looks_like_date, known)):
             return False
         return any(not np.isnan(each).any() for each in dates.readings(known).values())
 
@@ -71,9 +74,9 @@ def _in_one_format(
         at = int(is_wrong.argmax())
         return f"'{shown(texts[at])}' in {table.place((rows.start or 0) + int((codes == at).argmax()))}"
 
-    readings = dates.readings(texts) or {"": np.full(len(texts), np.nan)}
-    wrong = {form: _misfits(texts, days) for form, days in readings.items()}
-    fitting = [form for form in readings if not wrong[form].any()]
+    readings = dates.readings(texts)
+    wrong = {order: _misfits(texts, days) for order, days in readings.items()}
+    fitting = [order for order in readings if not wrong[order].any()]
     if not fitting:
         advice = table.leave_out(name)
         for_features = f", or {advice}"
@@ -84,7 +87,8 @@ def _in_one_format(
             advice,
             for_features,
         )
-    fitting = [form for form in fitting if dates.is_day_first(form) == day_first] or fitting
+    if day_first in fitting:
+        fitting = [day_first]
     days = readings[fitting[0]]
     if (differs := ~np.isnan(days) & (days != readings[fitting[-1]])).any():
         choices = "data.day_first=true or false" if table.files else "day_first=True or False"
@@ -93,4 +97,4 @@ def _in_one_format(
             f"has {first(differs)}, whose day may be first or second; set {choices} for training, or write the dates "
             "as 2024-12-31",
         )
-    return days, dates.is_day_first(fitting[0]) if len(fitting) == 1 else None
+    return days, fitting[0] if len(fitting) == 1 else None

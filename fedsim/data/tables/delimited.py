@@ -18,6 +18,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.tables.charsets import read_utf8
 from fedsim.data.tables.layout import HEAD, NUMBER, Cells, Row, cells_of_rows, extent, first_data_row, names_in
 from fedsim.data.tables.settings import SEPARATORS, FileFormat
+from fedsim.data.tables.stray_quotes import joined_row
 
 END = "\ufffe"
 """A line after the last one. It becomes part of a cell if a quotation mark is not closed."""
@@ -43,13 +44,25 @@ def read_delimited(where: str, path: Path, form: FileFormat, wanted: Collection[
     columns = _regular_columns(content, offset, separator, head[start:])
     if columns is None:
         columns = cells_of_rows(where, _rows(where, content, offset, separator, start), head, start, start > 0)
-    is_guess = form.charset is None and "utf" not in charset
+    if content.count(b'"', offset):
+        _check_quotes(where, columns, separator, lines[max(reader.line_num - 1, 0)], head, start)
     notes = []
-    if is_guess:
+    if form.charset is None and "utf" not in charset:
         notes.append(f"read as {charset}; if letters look wrong, set data.charset")
     elif charset != "utf-8":
         notes.append(f"read as {charset}")
     return Cells(above[:-1], above[-1] if above else None, columns, notes, separator)
+
+
+def _check_quotes(where: str, columns: list[Any], separator: str, line: str, head: list[Row], start: int) -> None:
+    """Reject a cell that has swallowed rows. ``line`` is the header, or without one the first line."""
+    width = Counter(len(each) for each in head[max(start - 1, 0) :] if each).most_common(1)[0][0]
+    is_spaced = line.count(f"{separator} ") >= width - 1
+    if width > 1 and (at := joined_row(columns, separator, width, is_spaced)) is not None:
+        raise ConfigError(
+            f"{where}: row {start + at + 1} opens a quotation mark that encloses the next rows; remove it, or save "
+            "the table as xlsx or parquet"
+        )
 
 
 def _lines(content: bytes, offset: int = 0) -> Iterator[str]:

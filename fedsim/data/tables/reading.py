@@ -129,16 +129,13 @@ def _fill(table: Table, cells: Cells, form: FileFormat, verbatim: list[Any], tex
     lookup = Table(table.where, pd.DataFrame(columns=list(named)))
     as_written, as_texts = ({lookup.find(each) for each in names} for names in (verbatim, texts))
     _set_decimal(table, cells, form, {name: each for name, each in named.items() if name not in as_written | as_texts})
-    converted, width = {}, len(named)
-    table.frame = pd.DataFrame(index=numbers)
+    converted = {}
     for name in list(named):
         column = named.pop(name)
         if name in as_written:
             converted[name] = _as_series(column.fill_null(""))
         else:
             converted[name] = _converted(column, table.decimal, name in as_texts)
-        if converted[name].dtype == object:
-            _warn_of_joined_rows(table, name, column, cells.separator, width)
     table.frame = pd.DataFrame(converted, copy=False).set_axis(pd.Index(numbers))
 
 
@@ -205,19 +202,6 @@ def _check_rows(table: Table, named: dict[str, Any], separator: str, numbers: ND
     if separator and columns[-1].null_count:
         short = numbers[np.asarray(columns[-1].is_null())]
         table.warn(f"{counted(len(short), 'row')} with too few cells, first row {short[0]}; the last cells are missing")
-
-
-def _warn_of_joined_rows(table: Table, name: str, column: Any, separator: str, width: int) -> None:
-    """Warn of a cell whose second line is a row of the table, because two stray quotation marks enclose it."""
-    if not separator.strip(" ") or not 1 < width < 500 or not has(column, "\n"):
-        return
-    mark = f"\\x{{{ord(separator):x}}}"
-    # In prose, a space follows each comma.
-    pattern = rf"^[^\n]*\n[^\n{mark}]*({mark}([^\n {mark}][^\n{mark}]*)?){{{width - 1}}}\n"
-    is_joined = np.asarray(pc.match_substring_regex(column, pattern).fill_null(False))
-    if is_joined.any():
-        row = table.frame.index[int(is_joined.argmax())]
-        table.warn(f"column {shown(name)} seems to hold whole rows in row {row}; check its quotation marks")
 
 
 def _set_decimal(table: Table, cells: Cells, form: FileFormat, named: dict[str, Any]) -> None:

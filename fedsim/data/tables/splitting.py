@@ -243,7 +243,7 @@ def _written_times(table: Table, roles: ColumnRoles) -> tuple[NDArray[np.float64
     name, kind = roles.time, table.column(roles.time).dtype.kind
     if kind not in "fiubmM":
         is_known = np.array([each.strip() not in (*GAPS, *roles.markers) for each in table.texts(name)[0]])
-        kind = "M" if holds_dates(table, name, is_known) else kind
+        kind = "M" if holds_dates(table, name, is_known, is_time=True) else kind
     try:
         if kind in "mM":
             return column_days(table, name, roles.markers, roles.day_first)[0], False
