@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import copy
 import re
 from functools import lru_cache
@@ -14,6 +13,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import override
 
+from fedsim.core.decoding import as_utf8
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
 from fedsim.core.snapshot import read_source
@@ -62,14 +62,8 @@ for _name, _pattern in _NUMBERS.items():
 
 
 def decode(content: bytes) -> str:
-    """Return the text of a yaml file: UTF-16 after its byte-order mark, else UTF-8, or if that fails, cp1252."""
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        text = content.decode("utf-16", errors="replace")
-    else:
-        try:
-            text = content.decode("utf-8-sig")
-        except UnicodeDecodeError:
-            text = content.decode("cp1252", errors="replace")
+    """Return the text of a yaml file, or raise a ValueError if it has none."""
+    text = as_utf8(content)[0].decode()
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -85,7 +79,10 @@ def yaml_source(path: Path) -> str:
         raise ConfigError(f"{path}: cannot be read as yaml: {error.strerror}") from None
     if len(content) > MAXIMUM_TEXT:
         raise ConfigError(f"{path}: cannot be read as yaml: is larger than {MAXIMUM_TEXT:,} bytes")
-    return decode(content)
+    try:
+        return decode(content)
+    except ValueError as error:
+        raise ConfigError(f"{path}: cannot be read as yaml: {error_text(error)}") from None
 
 
 def _beginning_of(path: Path) -> bytes:

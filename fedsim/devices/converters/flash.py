@@ -19,6 +19,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.decoding import as_utf8
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.devices.converters.devices import Columns, Presence, Span, device_entries, merged, positive_numbers
 
@@ -125,7 +126,7 @@ def _message(line: str) -> tuple[float, Mapping[str, bool]] | None:
 def _json(key: str, path: str) -> Any:
     """Return the content of a JSON file; ``key`` is the option with its path."""
     try:
-        return json.loads(Path(path).read_text(encoding="utf-8"))
+        return json.loads(as_utf8(Path(path).read_bytes())[0])
     except OSError as error:
         raise ConfigError(f"{key}={path}: cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:

@@ -29,6 +29,7 @@ from fedsim.data.files.pixels import is_image
 from fedsim.data.files.table import encode_table, read_ids, read_table, read_texts
 from fedsim.data.scaling import rescaled
 from fedsim.data.summary import listed
+from fedsim.data.tables.charsets import read_utf8
 from fedsim.data.tables.folders import table_kind, tables_among
 from fedsim.data.target_kinds import target_kind
 from fedsim.problems.evaluating.evaluation_batches import READ_AT_ONCE
@@ -174,16 +175,11 @@ def _character_codes(texts: list[dict[str, str]], encoding: Encoding) -> list[li
 
 def _lines(path: Path, encoding: Encoding) -> list[str] | None:
     """Return the lines of a text file that are not empty; None if its first line is the header of a table."""
-    from charset_normalizer import from_bytes
-
     try:
-        content = path.read_bytes()
-        text = content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        text = str(from_bytes(content).best() or "")
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be read ({error.strerror})") from None
-    lines = [line.strip() for line in text.split("\n") if line.strip()]
+        text = read_utf8(str(path), path, encoding.inputs.get("format", {}).get("charset"))[0].decode()
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{path}: cannot be read ({error_text(error)})") from None
+    lines = [line.strip() for line in re.split(r"[\r\n]", text) if line.strip()]
     first = lines[0].lower() if lines else ""
     header = {name.strip(' "') for separator in ",;\t|" for name in first.split(separator)}
     return None if header & {str(each).lower() for each in encoding.inputs.get("text", ())} else lines

@@ -1,0 +1,46 @@
+"""Every reader turns the bytes of a user's file into the same text."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from fedsim.configuration.yaml_files import read_settings
+from fedsim.core.decoding import as_utf8
+from fedsim.core.errors import ConfigError
+from fedsim.runs.trained.new_inputs import _lines
+
+POLISH = "wiek;wynik\n" + "31;ciężki\n40;zdrowy\n" * 9
+FRENCH = "née à Genève\nil est guéri\ntrès fatigué\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "charset"),
+    [(POLISH, "cp1250"), (FRENCH, "cp1252"), ("都市,診断\n東京,健康です\n", "cp932"), ("a\n~{ab~}\n", "ascii")],
+)
+def test_a_code_page_is_detected(text, charset):
+    assert as_utf8(text.encode(charset)) == (text.encode(), charset.replace("ascii", "utf-8"))
+
+
+@pytest.mark.parametrize("stated", [None, "cp1250"])
+@pytest.mark.parametrize("charset", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_unicode_stays_unicode_beside_a_stated_code_page(charset, stated):
+    assert as_utf8(POLISH.encode(charset), stated)[0] == POLISH.encode()
+
+
+@pytest.mark.parametrize("charset", ["cp1252", "cp850", "mac_croatian"])
+def test_a_stated_code_page_is_not_guessed(charset):
+    assert as_utf8("é,1".encode(charset), charset) == ("é,1".encode(), charset)
+
+
+@pytest.mark.parametrize("charset", ["cp1252", "utf-16", "utf-32"])
+def test_yaml_and_lines_to_predict_are_decoded_like_tables(charset, tmp_path):
+    (file := tmp_path / "new.txt").write_bytes(FRENCH.replace("\n", "\r").encode(charset))
+    assert _lines(file, SimpleNamespace(inputs={})) == FRENCH.splitlines()
+    file.write_bytes("group: née à Genève".encode(charset))
+    assert read_settings(file) == {"group": "née à Genève"}
+
+
+def test_a_yaml_file_without_text_is_rejected(tmp_path):
+    (tmp_path / "a.yaml").write_bytes(bytes(range(256)))
+    with pytest.raises(ConfigError, match=r"a\.yaml: cannot be read as yaml: .*no text"):
+        read_settings(tmp_path / "a.yaml")
