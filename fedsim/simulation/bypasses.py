@@ -1,8 +1,8 @@
 """Finds the numbers that leave a client without passing ``privacy=gaussian``, the codec and the attack.
 
 These three act on the uploads of tasks, and the codec also on gossip steps. Each other way is checked when it is used,
-so a strategy need not declare it. Edge servers are no clients. ``privacy=examples`` and attacks on data act in the
-training, and cannot be bypassed in these ways.
+so a strategy only declares why one is harmless. Edge servers are no clients. ``privacy=examples`` and attacks on
+data act in the training, and cannot be bypassed in these ways.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from fedsim.strategy import Strategy
 
 READ = {"losses": "the losses that the server reads", "state": "the clients' state that the server reads"}
 
+FURTHER_UPLOADS = "the further uploads"
+
 OWN_START = "the start models of clients after tasks with transfer=False"
 
 _DP_SGD = "take privacy=examples, which adds noise in the local training"
@@ -31,16 +33,15 @@ _DECLARE = "if the model does not use their tensors, set no_transfer_reason in t
 
 GAPS = {
     MESSAGES: f"fed.send and fed.exchange add no noise; send the numbers in the upload of a task, or {_DP_SGD}",
-    UNSENT: f"they are published without noise; dispatch with transfer=True, or {_DP_SGD}; {_DECLARE}",
-    OWN_START: f"only the change of such a model gets noise; {_DP_SGD}; {_DECLARE}",
     READ["losses"]: "they get no noise; send them in the upload of a task",
     READ["state"]: "it gets no noise; send it in the upload of a task, or keep it out of the global model",
+    FURTHER_UPLOADS: "the server's noise is counted for one mean in each step; set privacy.noise_by=client",
 }
-"""What a run may find that its epsilon does not cover, with the reason and the remedy."""
+"""What stops a private run unless its strategy has a ``no_noise_reason``, with the cause and the remedy."""
 
 
 class Bypasses(Account):
-    """Stops a run that would send results without their noise, and warns of the other ways."""
+    """Stops a run whose results would miss the noise, the codec or the attack, and warns of messages that do."""
 
     key = "bypasses"
     may_be_new = True
@@ -49,11 +50,11 @@ class Bypasses(Account):
         self.without_noise: set[int] = set()
         """The clients that have ended a task with ``transfer=False``."""
         self.not_covered: list[str] = []
-        """The keys of ``GAPS`` that the run has found."""
+        """The keys of ``GAPS`` that the run has found, and for which the strategy states a reason."""
         self.missed: list[str] = []
         """The entry ``BYPASSED`` of the summary."""
         self.evaluates_state = False
-        """Whether the clients' state was read for an evaluation."""
+        """Whether the clients' state was read for the last evaluation."""
 
     @classmethod
     @override
@@ -70,11 +71,11 @@ class Bypasses(Account):
 
     @override
     def on_tasks_start(self, sim: AccountedRun, tasks: Sequence[LiveTask]) -> None:
-        if not self.without_noise or OWN_START in self.not_covered:
+        if not self.without_noise or _declares(sim.strategy, "no_transfer_reason"):
             return
         uploading = (task for task in tasks if task.arguments.transfer and task.start_model is not None)
-        if any(task.client in self.without_noise for task in uploading) and not _declares_unsent_results(sim.strategy):
-            self._note_gap(sim, OWN_START)
+        if any(task.client in self.without_noise for task in uploading):
+            raise ConfigError(f"privacy=gaussian: has no effect on {OWN_START}; {_DP_SGD}; {_DECLARE}")
 
     @override
     def on_transfer_start(self, sim: AccountedRun, transfer: Transfer) -> None:
@@ -97,15 +98,21 @@ class Bypasses(Account):
 
     @override
     def on_task_close(self, sim: AccountedRun, task: LiveTask, outcome: str) -> None:
-        if task.arguments.transfer or outcome != "applied" or _declares_unsent_results(sim.strategy):
+        if task.arguments.transfer or outcome != "applied" or _declares(sim.strategy, "no_transfer_reason"):
             return
         channel = sim.channel
         if channel.clients_add_noise:  # a server adds its noise to these results, too
-            self._note_gap(sim, UNSENT)
-        if channel.attack.changes_updates and task.client in channel.attackers:
-            self._note_missed(sim, "attack", f"{UNSENT}, which stay honest; take an attack on data; {_DECLARE}")
-        if channel.compression.active and not sim.strategy.redefines(Strategy, "on_exchange"):
-            self._note_missed(sim, "compression", f"{UNSENT}; dispatch with transfer=True; {_DECLARE}")
+            setting = "privacy=gaussian"
+        elif channel.attack.changes_updates and task.client in channel.attackers:
+            setting = f"attack={type(channel.attack).__name__}"
+        elif channel.compression.active and not sim.strategy.redefines(Strategy, "on_exchange"):
+            setting = f"compression={type(channel.compression).__name__}"
+        else:
+            return
+        raise ConfigError(
+            f"{setting}: has no effect on {UNSENT}, which {type(sim.strategy).__name__} publishes; dispatch with "
+            f"transfer=True; {_DECLARE}"
+        )
 
     @override
     def on_direct_read(self, sim: AccountedRun, what: str) -> None:
@@ -115,11 +122,14 @@ class Bypasses(Account):
             self.evaluates_state = True
 
     @override
+    def on_instant_end(self, sim: AccountedRun) -> None:
+        if self.evaluates_state:
+            self._check_saved_view(sim)
+
+    @override
     def on_run_end(self, sim: AccountedRun) -> None:
-        # The view "global" is more than an evaluation: the run saves it as its model.
-        may_leak = sim.stopped and self.evaluates_state and _hides_clients(sim)
-        if may_leak and cast(Simulation, sim).evaluation.global_model() is not sim.saved_model:
-            self._note_gap(sim, READ["state"])
+        if sim.stopped and self.evaluates_state:
+            self._check_saved_view(sim)
         channel = sim.channel
         has_sent = channel.peer_copies is not None or any(sim.bytes_moved())
         if sim.stopped and sim.version and channel.compression.active and not has_sent:
@@ -129,10 +139,20 @@ class Bypasses(Account):
     def summary(self, sim: AccountedRun) -> Mapping[str, Any]:
         return {BYPASSED: list(self.missed)} if self.missed else {}
 
+    def _check_saved_view(self, sim: AccountedRun) -> None:
+        """The view ``global`` is more than an evaluation: the run saves it as its model."""
+        is_own = _hides_clients(sim) and cast(Simulation, sim).evaluation.global_model() is not sim.saved_model
+        self.evaluates_state = False
+        if is_own:
+            self._note_gap(sim, READ["state"])
+
     def _note_gap(self, sim: AccountedRun, name: str) -> None:
-        if _hides_clients(sim) and name not in self.not_covered:
+        if not _hides_clients(sim):
+            return
+        require_reason(sim.strategy, name)
+        if name not in self.not_covered:
             self.not_covered.append(name)
-            sim.announce(f"privacy: epsilon does not cover {name}: {GAPS[name]}", name)
+            sim.announce(f"privacy: epsilon does not cover {name}: {sim.strategy.no_noise_reason}", name)
 
     def _note_missed(self, sim: AccountedRun, setting: str, what: str) -> None:
         kind = f"{setting} that is bypassed"
@@ -156,11 +176,20 @@ def without_noise_text(strategy: Strategy, client: int) -> str:
     )
 
 
-def _declares_unsent_results(strategy: Strategy) -> bool:
-    """Return whether ``no_transfer_reason`` is set, and no subclass reads the replies in another way."""
-    if strategy.no_transfer_reason is None:
+def require_reason(strategy: Strategy, gap: str) -> None:
+    """Raise a :class:`ConfigError` for a key of ``GAPS``, unless the strategy states why it does no harm."""
+    if not _declares(strategy, "no_noise_reason"):
+        raise ConfigError(
+            f"privacy: no epsilon holds for {type(strategy).__name__}, because of {gap}: {GAPS[gap]}; if the model "
+            "does not depend on them, set no_noise_reason in the strategy's class"
+        )
+
+
+def _declares(strategy: Strategy, reason: str) -> bool:
+    """Return whether the attribute ``reason`` is set, and no subclass reads the replies in another way."""
+    if getattr(strategy, reason) is None:
         return False
-    return ending_override(strategy, strategy.methods_with_replies, "no_transfer_reason", covers_bases=True) is None
+    return ending_override(strategy, strategy.methods_with_replies, reason, covers_bases=True) is None
 
 
 def _hides_clients(sim: AccountedRun) -> bool:

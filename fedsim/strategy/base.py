@@ -79,6 +79,9 @@ class Strategy(Overridable, Recorded):
     no_transfer_reason: ClassVar[str | None] = None
     """Why the published replies of tasks with ``transfer=False`` need no noise, codec or attack; None if they do.
     A subclass that overrides ``on_reply``, ``aggregate`` or ``schedule`` must state this again."""
+    no_noise_reason: ClassVar[str | None] = None
+    """Why the clients' messages, further uploads, losses or state may lack the noise of ``privacy=gaussian``; None
+    stops a run that uses them. Subclasses must state this again, as they must ``no_transfer_reason``."""
     mixing_columns_sum_to_one: bool = False
     """True if gossip steps keep the sum of the vectors, as in push-sum: the columns of the mixing matrix sum to 1, its
     rows need not, and a sender keeps the share of an offline receiver. Each step reads this when it begins."""

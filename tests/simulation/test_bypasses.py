@@ -32,23 +32,24 @@ SETTINGS = {
 TABLE = {
     #                   client  server  codec   attack  DP-SGD  data
     "upload":          "acts    acts    acts    acts    acts    acts",
-    "probe":           "acts    warns   acts    acts    acts    acts",
-    "peer":            "warns   warns   warns   warns   acts    acts",
-    "server":          "warns   warns   warns   warns   acts    acts",
-    "number":          "warns   warns   acts    acts    acts    acts",
-    "tag":             "warns   warns   acts    acts    acts    acts",
+    "probe":           "acts    needs   acts    acts    acts    acts",
+    "peer":            "needs   needs   warns   warns   acts    acts",
+    "server":          "needs   needs   warns   warns   acts    acts",
+    "number":          "needs   needs   acts    acts    acts    acts",
+    "tag":             "needs   needs   acts    acts    acts    acts",
     "down":            "acts    acts    acts    acts    acts    acts",
-    "gossip":          "stops   warns   acts    stops   acts    acts",
-    "local":           "warns   acts    warns   warns   acts    acts",
-    "local peer":      "stops   stops   warns   warns   acts    acts",
-    "local server":    "stops   stops   warns   warns   acts    acts",
-    "local number":    "stops   stops   warns   warns   acts    acts",
+    "gossip":          "stops   needs   acts    stops   acts    acts",
+    "local":           "stops   acts    stops   stops   acts    acts",
+    "local peer":      "stops   stops   stops   stops   acts    acts",
+    "local server":    "stops   stops   stops   stops   acts    acts",
+    "local number":    "stops   stops   stops   stops   acts    acts",
     "local gossip":    "stops   stops   acts    stops   acts    acts",
     "aside":           "acts    acts    acts    acts    acts    acts",
-    "state":           "warns   warns   acts    acts    acts    acts",
-    "losses":          "warns   warns   acts    acts    acts    acts",
+    "state":           "needs   needs   acts    acts    acts    acts",
+    "losses":          "needs   needs   acts    acts    acts    acts",
     "declared losses": "stops   stops   acts    acts    stops   acts",
 }  # fmt: skip
+"""With ``needs``, the run stops unless the strategy has a ``no_noise_reason``."""
 
 CELLS = [(way, *cell) for way, row in TABLE.items() for cell in zip(SETTINGS, row.split(), strict=True)]
 
@@ -57,8 +58,14 @@ SELECTIONS = {"losses": ByLoss(), "declared losses": PowerOfChoice()}
 OF_THE_DATA = {"pooled scaling"}
 
 
-def run_of(way, **more):
+def excused(kind, reason="no_noise_reason"):
+    return type(kind.__name__, (kind,), {reason: "it is a test"})
+
+
+def run_of(way, has_reason=False, **more):
     kind = Gossiping if "gossip" in way else Ways
+    if has_reason:
+        kind = excused(kind)
     return simulate(kind(way), selection=SELECTIONS.get(way), **more)
 
 
@@ -78,10 +85,13 @@ def said(run, caplog):
 def test_each_way_with_each_setting(way, setting, expected, caplog):
     if expected == "stops":
         with pytest.raises(fedsim.ConfigError, match=next(iter(SETTINGS[setting]))):
-            run_of(way, **SETTINGS[setting])
+            run_of(way, True, **SETTINGS[setting])
         return
-    run = run_of(way, **SETTINGS[setting])
-    assert bool(said(run, caplog)) == (expected == "warns")
+    if expected == "needs":
+        with pytest.raises(fedsim.ConfigError, match=r"no epsilon holds.*no_noise_reason"):
+            run_of(way, **SETTINGS[setting])
+    run = run_of(way, expected == "needs", **SETTINGS[setting])
+    assert bool(said(run, caplog)) == (expected != "acts")
     if expected == "acts":
         has_other_model = not torch.equal(run.model["weight"], plain(way).model["weight"])
         assert has_other_model or run.links["bytes"].sum() < plain(way).links["bytes"].sum()
@@ -102,6 +112,7 @@ class Single(FedAvg):
     """Only the first task of the client ``alone`` has no transfers, and only one ``link`` carries messages."""
 
     calls_aggregator = True
+    no_noise_reason = "it is a test"
 
     def __init__(self, link=None, alone=None, own_start=None, size=2):
         super().__init__(fedsim.LocalSGD(steps=1), "uniform")
@@ -135,7 +146,8 @@ def test_one_client_cannot_bypass_the_noise(client, findings):
     with pytest.raises(fedsim.ConfigError, match=f"client {client} of Single sends tensors"):
         found(Single(link, alone=client))
     assert found(Single(link, alone=1)) == found(Single(link, alone=client, size=0)) == "the messages of clients"
-    assert "start models" in found(Single(alone=client, own_start=client))
+    with pytest.raises(fedsim.ConfigError, match="start models"):
+        found(Single(alone=client, own_start=client))
     assert not found(Single(alone=client, own_start=1))
 
 
@@ -143,7 +155,8 @@ def test_one_client_cannot_bypass_the_noise(client, findings):
 def test_only_an_attacker_can_bypass_the_attack(client, findings):
     found = partial(findings, attack=SignFlip(clients=[client]))
     assert "messages of attackers" in found(Single((client, 1)))
-    assert "transfer=False" in found(Single(alone=client))
+    with pytest.raises(fedsim.ConfigError, match=r"attack=SignFlip: .* transfer=False"):
+        found(Single(alone=client))
     assert not found(Single((1, client), alone=1))
 
 
@@ -177,9 +190,10 @@ class Detour(fedsim.Asynchronous):
             fed.reject(reply, "local")
 
 
-def test_an_upload_that_starts_from_a_result_without_noise_is_a_gap(caplog):
-    (gap,) = said(simulate(Detour(), **SETTINGS["client noise"]), caplog)
-    assert "start models" in gap
+def test_an_upload_that_starts_from_a_result_without_noise_needs_a_reason(caplog):
+    with pytest.raises(fedsim.ConfigError, match="start models"):
+        simulate(Detour(), **SETTINGS["client noise"])
+    assert not said(simulate(excused(Detour, "no_transfer_reason")(), **SETTINGS["client noise"]), caplog)
 
 
 @pytest.mark.parametrize("view", ["global", "mean"])
@@ -189,7 +203,11 @@ def test_the_clients_state_is_a_gap_in_the_saved_view_only(view, caplog):
             kept = list(fed.client_states("own").values()) or [fed.model]
             return {"global": fed.model, view: torch.stack(kept).mean(0)}
 
-    run = simulate(Viewing(fedsim.LocalSGD(steps=1, keep_model=True), "uniform"), **SETTINGS["client noise"])
+    rule = fedsim.LocalSGD(steps=1, keep_model=True)
+    if view == "global":
+        with pytest.raises(fedsim.ConfigError, match="state that the server reads"):
+            simulate(Viewing(rule, "uniform"), 10**6, **SETTINGS["client noise"])
+    run = simulate(excused(Viewing)(rule, "uniform"), **SETTINGS["client noise"])
     assert bool(said(run, caplog)) == (view == "global")
 
 
@@ -215,14 +233,19 @@ def test_edges_and_declared_results_are_no_bypass(kind, setting, caplog):
 @pytest.mark.parametrize("declaration", [{}, {"no_transfer_reason": "it only counts the replies"}])
 def test_a_subclass_that_reads_replies_declares_again(declaration, caplog):
     kind = type("Reading", (RERCECLU,), {"on_reply": lambda *args: RERCE.on_reply(*args), **declaration})
-    run = fedsim.simulate(kind(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), **SETTINGS["client noise"])
-    assert bool(said(run, caplog)) != bool(declaration)
+    run = partial(fedsim.simulate, kind(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), **SETTINGS["client noise"])
+    if declaration:
+        assert not said(run(), caplog)
+    else:
+        with pytest.raises(fedsim.ConfigError, match="no_transfer_reason"):
+            run()
 
 
 @pytest.mark.parametrize("setting", ["client noise", "compression"])
 def test_a_resumed_run_and_its_report_keep_the_finding(setting, tmp_path, caplog):
     class Early(Ways):
         calls_aggregator = True
+        no_noise_reason = "it is a test"
 
         def aggregate(self, fed, replies):
             self.ways = "" if fed.version else "peer"
@@ -278,7 +301,8 @@ def as_of_0_8(folder):
         (SVRS, "client noise", ()),
     ],
 )
-def test_reports_mark_a_false_epsilon_of_an_earlier_release(strategy, setting, gaps, tmp_path):
+def test_reports_mark_a_false_epsilon_of_an_earlier_release(strategy, setting, gaps, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.simulation.bypasses._declares", lambda *_: True)  # that release stopped none of them
     run = as_of_0_8(simulate(strategy(), out=tmp_path / "run", **SETTINGS[setting]).path)
     assert run.guarantee.not_covered == gaps
     assert any("epsilon is false" in line for line in make_report(run.path).warnings) == bool(gaps)

@@ -21,19 +21,16 @@ from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.runs.preparation.private_plan import warn_of_uncertain_plan
 from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
-from fedsim.simulation.bypasses import GAPS, bypasses_of
+from fedsim.simulation.bypasses import FURTHER_UPLOADS, GAPS, bypasses_of, require_reason
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state import logger
 from fedsim.strategy import Synchronous
 
-FURTHER_UPLOADS = "the further uploads"
-
 REMEDIES = {
     **examples.REMEDIES,
     **GAPS,
-    FURTHER_UPLOADS: "the server's noise is counted for one mean in each step; set privacy.noise_by=client",
     "pooled scaling": (
         "one client changes the inputs of all; for images give a public data.mean and data.std, else scale by public "
         "constants, and set data.scaling=none"
@@ -78,6 +75,8 @@ def prepare_privacy(sim: Simulation) -> None:
     if not isinstance(privacy, GaussianNoise) or accountant is None:
         return
     check(Combination.of(sim), "privacy guarantees")
+    if _may_use_further_uploads(sim):
+        require_reason(sim.strategy, FURTHER_UPLOADS)
     accountant.neighbours = privacy.neighbours_if(sim.strategy.absence_leaves_gap)
     if privacy.noise_by == "server" and not privacy.correlation:
         accountant.sampling_rate = _sampling_rate(sim)
