@@ -101,8 +101,8 @@ class Inherited(NamedTuple):
 
     releases: tuple[Releases, ...] = ()
     """What each private run on the same clients has released, the oldest first."""
-    seeds: tuple[int, ...] = ()
-    """The seeds of those runs whose noise follows from their seed."""
+    noise_key: int = 0
+    """Makes the run's noise and sampling independent of theirs, also with the same seed; see ``Randomness.branch``."""
     not_covered: tuple[str, ...] = ()
     """What has gone into the model besides these releases."""
 

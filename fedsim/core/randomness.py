@@ -189,6 +189,12 @@ class Randomness:
         self.seed = int(seed)
         self._root = _mix((self.seed + _GOLDEN) & _MASK)
 
+    def branch(self, key: int) -> Randomness:
+        """Return a source with the same ``seed``, whose numbers are independent for each ``key``; 0 keeps them."""
+        other = Randomness(self.seed)
+        other._root = self._root ^ key
+        return other
+
     def __call__(self, purpose: str, *ids: Any) -> Draw:
         """Return the draw of ``purpose`` and ``ids`` (integers or integer arrays, broadcast against each other)."""
         key: Any = _purpose_key(self._root, purpose)

@@ -108,6 +108,11 @@ def _add_entries(config: Values, manifest: Values) -> None:
     began = release_of(manifest.get(BEGUN_BY, manifest.get("fedsim")))
     if reason := _why_unsound(config, began):
         manifest[UNSOUND] = reason
+    if inherited := section_in(manifest, "initial_privacy"):
+        manifest["initial_privacy"] = {"noise_key": 0, **inherited}
+        seeds = inherited.get("seeds")
+        if isinstance(seeds, list) and config.get("seed") in seeds and manifest.get("clock") != "wall":
+            manifest[UNSOUND] = "it has repeated the noise of its initial model's run, so its epsilon is false"
     manifest.pop("own_texts", None)  # it had one hash for all strings of a module, which names none of them
     if not manifest.get("choices") and isinstance(manifest.get("own_code"), Mapping):
         manifest[SCRIPTS] = list(manifest["own_code"])

@@ -156,11 +156,11 @@ def test_a_resumed_run_inherits_what_its_manifest_has_if_these_are_releases(tmp_
     assert stored_with(tmp_path) is None
 
     def stored(*numbers):
-        inherited = Inherited((Releases(*numbers),), (3, 4), ("a",))
+        inherited = Inherited((Releases(*numbers),), 34, ("a",))
         manifest.write_text(json.dumps(json.loads(manifest.read_text()) | as_identity(inherited)))
         return stored_with(tmp_path)
 
     for numbers in (0, 0.01, 1), (2.5, 3, 0.01):
-        assert stored(*numbers) == ((numbers,), (3, 4), ("a",))
+        assert stored(*numbers) == ((numbers,), 34, ("a",))
     for numbers in (-0.5, 1, 1), (math.inf, 1, 1), (1, 0, 1), (1, math.inf, 1), (1, 1, 0), (1, 1, 1.5):
-        assert stored(*numbers) == ((), (), ("the initial model",))
+        assert stored(*numbers) == ((), 0, ("the initial model",))

@@ -10,13 +10,17 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from support import hashes
 
 import fedsim
 from fedsim import CheckpointSchedule, ConfigError, Dataset, GaussianNoise, Round, Stop
 from fedsim.cli.main import main
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import epsilon
+from fedsim.core.release_keys import UNSOUND
 from fedsim.data.partitions import Dirichlet, Iid
+from fedsim.formats.from_2 import from_2
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.spiderboost import SpiderBoost
@@ -35,14 +39,15 @@ def trained(
     out: str | None, rounds: int, sampling: str = "binomial", data: int = 0, partition: Any = None, **more: Any
 ) -> fedsim.Run:
     x = np.random.default_rng(data).normal(size=(60, 3)).astype("float32")
-    examples = Dataset.from_arrays(x, (x[:, 0] > 0).astype(int), scaling="none")
+    y = (x[:, 0] > 0).astype(int)
+    examples = Dataset.from_arrays(x[:48], y[:48], x[48:], y[48:], scaling="none")
     strategy = more.pop("strategy", None) or FedAvg(weighting="uniform", round=Round(sampling=sampling))
     settings = {"clients": 4, "cohort": 2, "privacy": NOISE, "seed": len(out or ""), **more}
     problem = fedsim.Classification(examples, Logistic(), partition or Iid())
     return fedsim.simulate(strategy, problem, stop=Stop(rounds=rounds), out=out, **settings)
 
 
-def test_a_chain_has_the_epsilon_of_one_long_run(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_chain_has_the_epsilon_of_one_long_run() -> None:
     first = trained("first", 3)
     trained("second", 2, initial=FIRST)
     shutil.rmtree("first")
@@ -51,9 +56,27 @@ def test_a_chain_has_the_epsilon_of_one_long_run(caplog: pytest.LogCaptureFixtur
     assert (third.guarantee.earlier_runs, third.guarantee.not_covered) == (2, ())
     assert third.summary["privacy"]["own_epsilon"] == epsilon(1, 2, 1e-5, 0.5)
     assert fedsim.load("second").metrics.epsilon.iloc[0] == first.guarantee.epsilon
-    assert "same seed" not in caplog.text
-    trained(None, 1, initial="second/model.safetensors", seed=first.seed)
-    assert "repeats its noise" in caplog.text
+
+
+@pytest.mark.parametrize("privacy", [NOISE, GaussianNoise("client"), ExampleNoise(), None])
+def test_each_run_of_a_chain_draws_other_noise_with_the_same_seed(privacy: Any) -> None:
+    def model(out: str, rounds: int, initial: str | None = None) -> np.ndarray:
+        strategy = FedAvg(fedsim.LocalSGD(lr=1e-3, steps=1), "uniform") if privacy else SpiderBoost(noise=1e3)
+        x = np.zeros((60, 500), "float32")  # so that the weights have no gradient
+        problem = fedsim.Classification(Dataset.from_arrays(x, np.arange(60) % 2), Logistic(), Iid())
+        settings = {"clients": 4, "cohort": 4, "privacy": privacy, "initial": initial, "out": out}
+        run = fedsim.simulate(strategy, problem, stop=Stop(rounds=rounds), **settings)
+        return max(run.model.values(), key=torch.numel).flatten().numpy()
+
+    models = [model("start", 0), model("first", 1), model("second", 1, FIRST)]
+    models.append(model("third", 1, "second/model.safetensors"))
+    assert np.abs(np.corrcoef(np.diff(models, axis=0)) - np.eye(3)).max() < 0.2
+
+
+@pytest.mark.parametrize(("seeds", "is_sound"), [([1], True), ([1, 0], False)])
+def test_a_run_of_format_2_keeps_its_noise_unless_it_has_repeated_it(seeds: list[int], is_sound: bool) -> None:
+    manifest = from_2({"seed": 0}, {"fedsim": "0.13.0", "initial_privacy": {"seeds": seeds}})[1]
+    assert (manifest["initial_privacy"]["noise_key"], UNSOUND not in manifest) == (0, is_sound)
 
 
 def test_runs_with_different_noise_add_their_precisions() -> None:

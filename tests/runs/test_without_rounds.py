@@ -31,13 +31,11 @@ def test_it_has_the_first_row_of_a_longer_run(words, tmp_path, caplog):
 @pytest.mark.parametrize(
     "privacy", ["privacy=gaussian privacy.epsilon=3", "privacy=examples privacy.epsilon=3", "privacy=gaussian"]
 )
-def test_an_initial_model_keeps_its_metrics_and_its_epsilon(privacy, tmp_path, caplog):
+def test_an_initial_model_keeps_its_metrics_and_its_epsilon(privacy, tmp_path):
     words = [*DIGITS, "strategy.weighting=uniform", "local.steps=2", *privacy.split()]
     trained = run("fedavg", *words, "rounds=2", out=tmp_path / "trained")
     words += [f"initial={tmp_path / 'trained/model.safetensors'}", "privacy.budget=3"]
-    caplog.clear()
     tested = run("fedavg", *words, "rounds=0", out=tmp_path / "tested")
-    assert "repeats its noise" not in caplog.text
     assert "noise multiplier" not in tested.guarantee.describe()
     torch.testing.assert_close(tested.model, trained.model, rtol=0, atol=0)
     for column in ("loss", "epsilon"):

@@ -20,7 +20,15 @@ from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.runs.preparation.private_plan import warn_of_uncertain_plan
-from fedsim.runs.provenance.initial_privacy import CHOICE, INITIAL_MODEL, OTHER_NEIGHBOURS, RELEASES, inherited_by
+from fedsim.runs.provenance.identity import vector_sha256
+from fedsim.runs.provenance.initial_privacy import (
+    CHOICE,
+    INITIAL_MODEL,
+    OTHER_NEIGHBOURS,
+    RELEASES,
+    inherited_by,
+    stored_with,
+)
 from fedsim.simulation.bypasses import FURTHER_UPLOADS, GAPS, bypasses_of, require_reason
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
@@ -94,11 +102,26 @@ def prepare_privacy(sim: Simulation) -> None:
 
 
 def inherit_privacy(sim: Simulation, initial: str | Path | None, resumed: Any = None) -> None:
-    """Let the epsilon of a prepared run count the runs behind its ``initial`` model; ``resumed`` is its directory."""
-    if initial is not None and (accountant := _accountant(sim)) is not None:
-        sim.channel.inherited = inherited_by(sim, accountant.neighbours, initial, resumed)
-    if initial is not None and (of_examples := sim.channel.example_accountant) is not None:
-        sim.channel.inherited = examples.inherit_examples(sim, of_examples, initial, resumed)
+    """Let the epsilon of a run count the runs behind its ``initial`` model, and give it other noise than theirs.
+
+    ``resumed`` is its directory.
+    """
+    channel, accountant = sim.channel, _accountant(sim)
+    if initial is None:
+        return
+    if channel.example_accountant is not None:
+        found = examples.inherit_examples(sim, channel.example_accountant, initial)
+    elif accountant is not None:
+        found = inherited_by(sim, accountant.neighbours, initial)
+    else:
+        return
+    # The run of `initial` may have changed or been deleted since a resumed run began. Checkpoints have the divergences.
+    channel.inherited = stored_with(resumed) or found._replace(noise_key=int(vector_sha256(sim.current)[:12], 16))
+    channel.noise_source = channel.noise_source.branch(channel.inherited.noise_key)
+    if channel.example_accountant is not None:
+        channel.example_accountant.private.noise_key = channel.inherited.noise_key
+    elif isinstance(sim.strategy.aggregator, PrivateMean):
+        sim.strategy.aggregator.randomness = channel.noise_source
 
 
 def privacy_summary(sim: Simulation) -> dict[str, Any]:
@@ -213,9 +236,9 @@ def announce_privacy(sim: Simulation) -> None:
         warn_of_uncertain_plan(sim, of_examples.private)
     if accountant is not None and sim.channel.inherited.releases:
         before = composed_epsilon(sim.channel.inherited.releases, guarantee.delta)
-        _announce_chain(sim, accountant.privacy, before)
+        _announce_chain(accountant.privacy, before)
     if of_examples is not None and of_examples.earlier is not None:
-        _announce_chain(sim, of_examples.privacy, examples.initial_epsilon(of_examples))
+        _announce_chain(of_examples.privacy, examples.initial_epsilon(of_examples))
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
     if of_examples is not None:
@@ -229,7 +252,7 @@ def announce_privacy(sim: Simulation) -> None:
             "privacy: epsilon does not cover the choice of the best model, which reads validation examples of clients "
             "without noise; publish model.safetensors, not best_model.safetensors"
         )
-    if sim.channel.noise_source is sim.randomness:
+    if sim.channel.noise_source.seed == sim.randomness.seed:
         logger.warning(
             "privacy: the noise of a simulation follows from its seed and can be subtracted, so do not publish its "
             "models as private; `fedsim deploy` with privacy=%s draws secret noise",
@@ -237,8 +260,8 @@ def announce_privacy(sim: Simulation) -> None:
         )
 
 
-def _announce_chain(sim: Simulation, privacy: GaussianNoise | ExampleNoise, before: float) -> None:
-    """Log that epsilon counts the runs behind the initial model, and warn of limits and noise that ignore them."""
+def _announce_chain(privacy: GaussianNoise | ExampleNoise, before: float) -> None:
+    """Log that epsilon counts the runs behind the initial model, and warn of limits that ignore them."""
     logger.info("privacy: epsilon includes the training of the initial model, which alone has epsilon %.4g", before)
     for name, limit in (("budget", privacy.budget), ("epsilon", privacy.epsilon)):
         if limit is not None:
@@ -246,8 +269,3 @@ def _announce_chain(sim: Simulation, privacy: GaussianNoise | ExampleNoise, befo
                 "privacy.%s=%g: limits this run alone, and does not include the epsilon %.4g of the initial model; the "
                 "reported epsilon includes both, and may be larger", name, limit, before,
             )  # fmt: skip
-    if sim.channel.noise_source is sim.randomness and sim.randomness.seed in sim.channel.inherited.seeds:
-        logger.warning(
-            "privacy: the initial model was trained with the same seed, %d, so this run repeats its noise, while "
-            "epsilon assumes new noise; set another seed", sim.randomness.seed,
-        )  # fmt: skip
