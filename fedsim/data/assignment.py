@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.arrays import as_array
+from fedsim.data.holding_out import Ties
 from fedsim.data.labels import ClientNames, client_texts, number_clients
 from fedsim.data.summary import counted, listed, shown
 
@@ -30,6 +31,13 @@ class Assignment(NamedTuple):
         """Return the ``rows`` of a tensor."""
         return examples if self.rows is None else examples[self.rows]
 
+    @property
+    def ties(self) -> Ties | None:
+        """Keeps the copies of an example on one side of each split; None if there are no copies."""
+        if self.rows is None or np.diff(self.rows).all():
+            return None
+        return Ties(self.rows, are_copies=True)
+
 
 def assign_training(name: str, clients: Any, count: int, has_test: bool) -> Assignment:
     """Read the argument ``clients`` for ``count`` training examples."""
@@ -48,7 +56,6 @@ def assign_training(name: str, clients: Any, count: int, has_test: bool) -> Assi
     if used < len(rows):
         if not has_test:
             raise ConfigError(f"{where}: the indices overlap, so a test set cannot be split off; give one")
-        warn_once(f"{where}: the indices overlap, so examples that are held out for validation may also be trained on")
         notes.append(f"{counted(len(rows) - used, 'training example')} repeated, because the clients' indices overlap")
     return Assignment(rows if notes else None, ids[owners], names, tuple(notes))
 

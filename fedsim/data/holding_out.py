@@ -25,11 +25,13 @@ class Ties:
         groups: number of each example's group, ``[n]``; None if there are no groups.
         times: time of each example, ``[n]``; None if their order does not matter.
         keeps_large: whether :meth:`split` keeps a large group that by itself exceeds the share.
+        are_copies: whether a group consists of the copies of one example, which several clients share.
     """
 
     groups: Indices | None = None
     times: NDArray[Any] | None = None
     keeps_large: bool = field(default=True, compare=False)
+    are_copies: bool = field(default=False, compare=False)
 
     def __len__(self) -> int:
         return max(len(each) for each in (self.groups, self.times) if each is not None)
@@ -42,6 +44,8 @@ class Ties:
     @property
     def too_few(self) -> str:
         """The reason for a message if :meth:`split` holds nothing out."""
+        if self.are_copies:
+            return "the clients have only one example"
         if self.times is None:
             return "all rows are of one group (data.group)"
         if self.groups is None:

@@ -77,6 +77,7 @@ def lazy_fields(
         "train_x": parts[0], "train_y": ys[0], "test_x": parts[1], "test_y": ys[1], "classes": classes, "name": name,
         "train_ids": ids, "targets": first.targets, "label_names": names, "client_names": client_names,
         "test_clients": tested, "notes": notes + of_test.notes, "test_is_split_off": is_split_off,
+        "ties": assigned.ties,
     }  # fmt: skip
 
 

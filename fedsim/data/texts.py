@@ -79,7 +79,11 @@ def text_dataset(
         data = replace(data, test_clients=test_clients, ties=split.ties, tested=split.tested)
 
     inputs = [str(train.find(each)) for each in texts]
-    data = replace(data, findings=split_findings(tables, roles, split, labels, inputs))
+    data = replace(
+        data,
+        findings=split_findings(tables, roles, split, labels, inputs),
+        test_is_drawn=roles.draws_test(len(tables) > 1),
+    )
     if encoding is not None:
         data = data.with_encoding(encoding)
     entries = coding | ({"task": task} if task else {}) | further | context

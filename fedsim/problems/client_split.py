@@ -12,6 +12,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.holding_out import Ties
 from fedsim.data.partitions import Spread
+from fedsim.data.partitions.sampled import DividedSampledSpread, SampledSpread
 
 HELD_OUT_PARTS = ("test", "validation")
 """The parts into which a client's held-out examples are divided."""
@@ -59,7 +60,7 @@ class ClientSplit:
             client: the client's id.
             part: ``"test"``, ``"validation"`` or ``"training"``.
         """
-        order = self._randomness("client split", client).permutation(int(self._sizes[client]))
+        order = self._order(client)
         # The test part is at the beginning and the validation part at the end, so that neither depends on the other.
         test_end = int(self.held_out["test"][client])
         validation_start = len(order) - int(self.held_out["validation"][client])
@@ -70,6 +71,28 @@ class ClientSplit:
         }
         start, end = ranges[part]
         return np.sort(order[start:end])
+
+    def _order(self, client: int) -> NDArray[np.int64]:
+        return self._randomness("client split", client).permutation(int(self._sizes[client]))
+
+
+class SampledClientSplit(ClientSplit):
+    """Divides the examples of each class before clients draw from them, so that each example is in one part only.
+
+    Attributes:
+        spread: takes the place of the argument ``spread``.
+    """
+
+    def __init__(self, spread: SampledSpread, shares: Mapping[str, float], randomness: Randomness) -> None:
+        super().__init__(spread.sizes, shares, randomness)
+        classes = ClientSplit(spread.class_sizes, shares, randomness)
+        pools = classes.held_out["test"], classes.training, classes.held_out["validation"]
+        counts = self.held_out["test"].item(0), self.training.item(0), self.held_out["validation"].item(0)
+        self.spread = DividedSampledSpread(spread, pools, counts)
+
+    @override
+    def _order(self, client: int) -> NDArray[np.int64]:
+        return np.arange(self._sizes[client])
 
 
 class TiedClientSplit(ClientSplit):

@@ -7,7 +7,7 @@ test set that name it, its *given tests*, but only in runs that need them: with 
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -17,10 +17,18 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
+from fedsim.data.holding_out import Ties
 from fedsim.data.partitions import DisjointSpread, Natural
 from fedsim.data.partitions.base import randomness_of
-from fedsim.problems.client_split import ClientSplit, TiedClientSplit
+from fedsim.data.partitions.sampled import SampledSpread
+from fedsim.problems.client_split import ClientSplit, SampledClientSplit, TiedClientSplit
 from fedsim.problems.server_rows import split_off_server
+
+SPLIT_SEED = "split_seed"
+"""Key of a manifest, and of what nodes get with the encoding: the seed of a :class:`GivenSplit`."""
+
+BY_EXAMPLE = "held_out_by_example"
+"""Key of a manifest: True if the clients hold out examples that the partition gives to several of them."""
 
 OR_GIVEN_TESTS = ", or take partition=natural with test examples that name their clients"
 
@@ -65,24 +73,70 @@ def _may_have_given_tests(problem: Any) -> bool:
     return isinstance(problem.partition, Natural) and not has_none
 
 
+class GivenSplit(NamedTuple):
+    """The seed by which another run has divided its examples. It replaces the run's seed, but no ``partition.seed``."""
+
+    seed: int
+    data_sha256: str | None = None
+    """The data for which it holds; None for all."""
+
+
+def split_seed(problem: Any, of_run: Any = None) -> Any:
+    """Return the seed of the problem's :class:`GivenSplit` if that holds for its data, and otherwise ``of_run``."""
+    given = getattr(problem, "_given_split", None)
+    if given is None or given.data_sha256 not in (None, problem._data_sha256):
+        return of_run
+    return given.seed
+
+
+def split_entries(problem: Any) -> dict[str, Any]:
+    """Return the entries of a manifest that say how a prepared problem has chosen its held-out examples."""
+    entries = {}
+    if (seed := split_seed(problem)) is not None:
+        entries[SPLIT_SEED] = seed
+    if getattr(problem, "_holds_out_shared", False):
+        entries[BY_EXAMPLE] = True
+    return entries
+
+
 def divide_examples(problem: Any, data: Dataset, randomness: Randomness) -> None:
     """Set aside the server's examples, distribute the others over the clients, and divide those of each client."""
-    randomness = randomness_of(problem.partition, randomness)
+    randomness = randomness_of(problem.partition, Randomness(split_seed(problem, randomness.seed)))
     problem.distributed_rows, problem.val_rows = _split_off_validation(problem, data, randomness)
     problem._server_rows = None
     if isinstance(problem._server_source, float):
         problem.distributed_rows, problem._server_rows = split_off_server(
             data, problem.distributed_rows, problem._strata(data), problem._server_source, randomness
         )
-    rows, shares = problem.distributed_rows, client_shares(problem)
-    problem.spread = problem.distribute(data, rows, randomness)
-    if data.ties is not None and problem.client_parts:
-        classes = None if (strata := problem._strata(data)) is None else strata[rows]
-        problem._split = TiedClientSplit(problem.spread, data.ties.of(rows), classes, shares, randomness)
-    else:
-        problem._split = ClientSplit(problem.spread.sizes, shares, randomness)
+    problem.spread = problem.distribute(data, problem.distributed_rows, randomness)
+    problem._split = _client_split(problem, data, randomness)
+    if isinstance(problem._split, SampledClientSplit):
+        problem.spread = problem._split.spread
     problem.samples = problem._split.training
     problem._given_tests = _given_tests(problem) if problem._wants_given_tests else None
+
+
+def _client_split(problem: Any, data: Dataset, randomness: Randomness) -> ClientSplit:
+    """Divide the examples of each client, so that no client trains on an example that another one holds out."""
+    spread, rows, shares = problem.spread, problem.distributed_rows, client_shares(problem)
+    problem._holds_out_shared = data.ties is None and _draws_shared_examples(problem)
+    if not problem.client_parts or (data.ties is None and not problem._holds_out_shared):
+        return ClientSplit(spread.sizes, shares, randomness)
+    if data.ties is None and isinstance(spread, SampledSpread):  # it may have too many clients for a pass over them
+        return SampledClientSplit(spread, shares, randomness)
+    ties = Ties(np.arange(len(rows)), are_copies=True) if data.ties is None else data.ties.of(rows)
+    classes = None if (strata := problem._strata(data)) is None else strata[rows]
+    return TiedClientSplit(spread, ties, classes, shares, randomness)
+
+
+def _draws_shared_examples(problem: Any) -> bool:
+    """Return whether clients hold examples out, and the partition gives some examples to several of them."""
+    spread = problem.spread
+    if not (problem.client_parts and any(client_shares(problem).values())) or isinstance(spread, DisjointSpread):
+        return False
+    if isinstance(spread, SampledSpread):
+        return True
+    return bool(np.bincount(np.concatenate(spread.each(np.arange(problem.clients)))).max() > 1)
 
 
 def _split_off_validation(

@@ -71,7 +71,7 @@ class LabelledProblem(Problem):
     _absent_clients: tuple[int, ...] | None = None
     _sites: Sites | None = None
     _tested: Tested | None = None
-    _has_groups = False
+    _has_groups = _has_copies = False
     _checks_data: bool | None = None
     _prints_findings = True
     _findings: Findings | None = None
@@ -110,8 +110,9 @@ class LabelledProblem(Problem):
         data, self._data_sha256 = self._load_data()
         if isinstance(data.train_x, Items) and not self._takes_items:
             raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
-        self._sites, self._has_groups = Sites.of(data), data.ties is not None and data.ties.groups is not None
-        self._tested = data.tested
+        self._sites, self._has_copies = Sites.of(data), data.ties is not None and data.ties.are_copies
+        self._has_groups = data.ties is not None and data.ties.groups is not None and not self._has_copies
+        self._tested, self._draws_test = data.tested, data.test_is_split_off or data.test_is_drawn
         if data.augment and not self._can_augment:
             raise ConfigError(
                 f"data.augment={list(data.augment)}: has no effect with {type(self).__name__}; leave it out"
@@ -144,7 +145,7 @@ class LabelledProblem(Problem):
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        added = "_sites", "_tested", "_findings", "_absent_clients", "_unhashed_remarks", "_data_use"
+        added = "_sites", "_tested", "_findings", "_absent_clients", "_unhashed_remarks", "_data_use", "_given_split"
         changed: dict[str, Any] = dict.fromkeys(added)
         if self._unhashed_remarks:
             for name in ("remarks", "_data_remarks", "data_summary"):

@@ -13,7 +13,7 @@ TEST_SET, CLIENTS_TEST = "the test set", "the clients' test examples"
 DIFFERENT = "different examples"
 
 TEST_CAVEAT = "test_caveat"
-"""The key of a summary with the warning that the initial model may have been trained on the test rows."""
+"""The key of a manifest or summary that says why the initial model may have been trained on the test rows."""
 
 _COLUMN = re.compile(
     r"(?P<of>personal_|(own_)?client_|nodes_|average_(?!precision)|train_(?!set_))?"

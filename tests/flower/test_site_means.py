@@ -83,14 +83,22 @@ def test_sites_that_do_not_evaluate_get_one_warning(tmp_path, caplog):
     ("before", "after", "reason"),
     [
         (TESTED, (*TESTED, "local.lr=0.1", "problem.client_test=0.2"), None),
-        (TESTED, (*TESTED, "seed=1", "problem.client_test=0.4"), "set seed=0 problem.client_test=0.3"),
+        (TESTED, (*TESTED, "seed=1", "rounds=0"), None),
+        (TESTED, (*TESTED, "seed=1", "clients=4"), "set seed=0"),
+        (TESTED, (*TESTED, "problem.client_test=0.4"), "set problem.client_test=0.3"),
         (TESTED[:1], TESTED, "held no rows out at the sites"),
     ],
 )
-def test_a_continued_model_is_tested_on_the_same_rows_or_the_run_warns(tmp_path, before, after, reason):
+def test_a_continued_model_is_tested_on_the_same_rows_or_rejected(tmp_path, before, after, reason):
     first = deployed(sites_grid(tmp_path / "first", *before))
-    run = deployed(sites_grid(tmp_path / "next", *after, f"initial={first.path}/model.safetensors"))
-    assert reason in run.summary["test_caveat"] if reason else "test_caveat" not in run.summary
+    grid = sites_grid(tmp_path / "next", *after, f"initial={first.path}/model.safetensors")
+    if reason:
+        with pytest.raises(fedsim.ConfigError, match=reason):
+            deployed(grid)
+    elif "seed=1" in after:
+        assert deployed(grid).metrics.personal_loss.iloc[-1] == first.metrics.personal_loss.iloc[-1]
+    else:
+        assert deployed(grid).finished
 
 
 def test_a_stored_model_is_evaluated_at_the_sites_without_training(tmp_path, monkeypatch):

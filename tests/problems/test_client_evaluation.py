@@ -39,10 +39,11 @@ def test_a_clients_parts_are_disjoint_and_together_all_that_it_holds(partition, 
     apart = prepared(partition=partition, client_validation=validation, client_test=test)
     for client in range(20):
         parts = parts_of(apart, client)
-        assert sorted(chain(*parts.values())) == sorted(whole.rows(client).tolist())
+        assert sum(map(len, parts.values())) == whole.samples[client]
         assert apart.rows(client).tolist() == parts["training"]
         assert apart.samples[client] == len(parts["training"]) >= 1
-        if not isinstance(partition, Sampled):  # the only one by which a client may hold an example twice
+        if not isinstance(partition, Sampled):  # it draws each part from a pool of its own, with repetitions
+            assert sorted(chain(*parts.values())) == sorted(whole.rows(client).tolist())
             assert len(set(chain(*parts.values()))) == whole.samples[client]
         for part, share in (("test", test), ("validation", validation)):
             assert bool(parts[part]) == (share > 0 and whole.samples[client] >= 3)

@@ -34,8 +34,10 @@ RULE = LocalSGD(batch_size=4, steps=2)
 ORACLES = [(600, 30, 1, 20), (600, 30, 1, 2000), (6000, 30, 1, 2000), (60000, 256, 1.1, 14063)]
 
 
-def private(strategy, privacy, rounds=500, **more):
-    return fedsim.simulate(strategy, small(), clients=8, cohort=3, privacy=privacy, stop=Stop(rounds=rounds), **more)
+def private(strategy, privacy, rounds=500, partition_seed=None, **more):
+    problem = small()
+    problem.partition.seed = partition_seed
+    return fedsim.simulate(strategy, problem, clients=8, cohort=3, privacy=privacy, stop=Stop(rounds=rounds), **more)
 
 
 def from_events(run):
@@ -137,7 +139,9 @@ def test_code_of_the_user_is_listed_as_not_covered():
 def hospitals(out, seed=0, target=None, initial=None, names="abc", **settings):
     sites = np.repeat(list(names), [15, 30, 60])
     frame = pd.DataFrame({"age": np.arange(105.0) % 17, "site": sites, "label": np.arange(105) % 2})
-    problem = fedsim.Classification(fedsim.Dataset.from_frame(frame, client="site"), partition=Natural(), **settings)
+    problem = fedsim.Classification(
+        fedsim.Dataset.from_frame(frame, client="site"), partition=Natural(seed=seed), **settings
+    )
     more = {"stop": Stop(rounds=1, target=target), "seed": seed, "out": out, "initial": initial}
     return fedsim.simulate(FedAvg(RULE), problem, clients=3, cohort=3, privacy=ExampleNoise(), **more)
 
@@ -221,7 +225,7 @@ def test_a_larger_budget_brings_clients_back(tmp_path, capsys, strategy):
 def test_the_run_of_the_initial_model_counts(tmp_path, seed):
     first = private(FedAvg(RULE), ExampleNoise(), 4, out=tmp_path / "first")
     initial = first.path / "model.safetensors"
-    second = private(FedAvg(RULE), ExampleNoise(noise_multiplier=2), 3, initial=initial, seed=seed)
+    second = private(FedAvg(RULE), ExampleNoise(noise_multiplier=2), 3, initial=initial, partition_seed=seed)
     assert (second.guarantee.earlier_runs, second.guarantee.not_covered) == (1, ())
     for client, own in enumerate(from_events(second)):
         both = [composed_epsilon([each, own], 1e-5) for each in from_events(first)]

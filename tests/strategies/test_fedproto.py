@@ -233,7 +233,7 @@ def test_a_declaration_is_believed_if_it_names_an_upload():
 def test_a_start_from_a_global_model_says_which_layers_were_not_trained(tmp_path, caplog):
     def warnings_of(file):
         caplog.clear()
-        simulate(FedAvg(), problem(), 1, initial=file)
+        simulate(FedAvg(), problem(), 1, initial=file, eval_every=0)
         return [each.removeprefix(f"initial={file}: ") for each in caplog.messages if "kept" in each]
 
     own_models(FedProto(), problem(), 1, tmp_path / "all")

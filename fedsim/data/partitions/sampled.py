@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Sequence
+
 import numpy as np
 from typing_extensions import override
 
@@ -83,14 +86,18 @@ class SampledSpread(Spread):
         uniform = self.randomness("partition", clients).uniform(2 * (classes + self.samples))
         for_shares, for_class = uniform[:, : 2 * classes], uniform[:, 2 * classes :: 2]
         for_position = uniform[:, 2 * classes + 1 :: 2]
+        return self._examples(self._shares(for_shares), for_class, for_position)
+
+    def _examples(self, shares: Floats, for_class: Floats, for_position: Floats) -> Indices:
+        """Return examples ``[k, n]``, given class shares ``[k, classes]`` and two arrays of uniform numbers."""
         # Draw the class of each example: add up the shares of the client's classes, one after another, until the sum
         # exceeds a random threshold. Class `label` is the one with which this happens.
-        cumulative = np.cumsum(self._shares(for_shares), axis=1)
+        cumulative = np.cumsum(shares, axis=1)
         threshold = for_class * cumulative[:, -1:]
         label = (cumulative[:, None, :] <= threshold[:, :, None]).sum(axis=2)
         # Random numbers are below 1, but a product with one can be rounded up to the other factor. Then the threshold
         # equals the sum of all shares, or the position equals the size of the class: take the last one instead.
-        label = np.minimum(label, classes - 1)
+        label = np.minimum(label, len(self.class_sizes) - 1)
         size = self.class_sizes[label]
         position_in_class = np.minimum((for_position * size).astype(np.int64), size - 1)
         positions: Indices = self.by_class[self.class_starts[label] + position_in_class]
@@ -110,3 +117,31 @@ class SampledSpread(Spread):
         logs = np.log(gammaincinv(self.alpha + 1, uniform[:, :classes])) + np.log(uniform[:, classes:]) / self.alpha
         shares: Floats = np.exp(logs - logs.max(axis=1, keepdims=True))
         return shares
+
+
+class DividedSampledSpread(SampledSpread):
+    """A :class:`SampledSpread` whose clients draw each part of their examples from a pool of its own.
+
+    Args:
+        whole: the spread, from which clients keep their class shares.
+        pools: for each part, the number of examples of each class in its pool, ``[classes]``.
+        counts: for each part, the number of examples that a client draws. They follow each other in this order.
+    """
+
+    def __init__(self, whole: SampledSpread, pools: Sequence[Indices], counts: Sequence[int]) -> None:
+        vars(self).update(vars(whole))
+        in_class = whole.randomness("sampled pools", np.arange(len(whole.class_sizes))).permutations(whole.class_sizes)
+        shuffled = whole.by_class[np.repeat(whole.class_starts, whole.class_sizes) + in_class]
+        self._pools, starts, first = [], whole.class_starts, 0
+        for sizes, count in zip(pools, counts, strict=True):
+            pool, has_class = copy.copy(whole), sizes > 0
+            pool.by_class, pool.class_starts, pool.class_sizes = shuffled, starts[has_class], sizes[has_class]
+            if count:
+                self._pools.append((pool, has_class, slice(first, first + count)))
+            starts, first = starts + sizes, first + count
+
+    @override
+    def _examples(self, shares: Floats, for_class: Floats, for_position: Floats) -> Indices:
+        return np.hstack(
+            [pool._examples(shares[:, has], for_class[:, at], for_position[:, at]) for pool, has, at in self._pools]
+        )

@@ -110,7 +110,7 @@ class Conversion:
             "pooled_statistics": self._pooled_statistics(inputs, fitted), "augment": self.augment,
             "moments": fitted.moments if fitted.scaling == "images" else None, "notes": _notes(tables, inputs),
             "fitted": replace(fitted, inputs=entries), "test_clients": test_clients, "ties": split.ties,
-            "findings": findings, "tested": split.tested,
+            "findings": findings, "tested": split.tested, "test_is_drawn": roles.draws_test(len(tables) > 1),
         }  # fmt: skip
 
     def _prepare_rows(self, tables: Sequence[Table], labels: list[Any]) -> dict[str, Any]:

@@ -79,6 +79,10 @@ class ColumnRoles:
         """The texts that stand for missing values, in addition to the usual ones."""
         return [str(each) for each in as_list(self.missing)]
 
+    def draws_test(self, has_test_table: bool) -> bool:
+        """Return whether test rows are drawn from the table, so that they change with its rows."""
+        return not has_test_table and (self.folds is not None or not as_list(self.hold_out))
+
 
 def survival_label(label: Any, duration: Any, event: Any, event_value: Any) -> Any:
     """Return the columns of the labels: ``duration`` and ``event`` if they are given, otherwise ``label``."""

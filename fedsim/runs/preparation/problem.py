@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from torch import nn
 
+from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.pool import Pool
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
+from fedsim.problems.held_out import GivenSplit, split_seed
 from fedsim.problems.optimized_copies import try_optimizer
 from fedsim.problems.run_needs import Arithmetic, RunNeeds, take_needs
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.runs.preparation.convolutions import offer_convolutions
+from fedsim.runs.provenance.initial_tests import split_to_keep
 from fedsim.runs.trained.saved_encoding import prepare_encoded
 from fedsim.strategy import Strategy
 from fedsim.training.native import kernel_for
@@ -37,12 +41,15 @@ def arithmetic_of(pool: Pool) -> Arithmetic:
 
 def prepare_problem(
     problem: Problem, strategy: Strategy, arithmetic: Arithmetic, clients: int, randomness: Randomness, initial: Any,
-    resumed: Any,
+    resumed: Any, split: GivenSplit | None = None,
 ) -> None:  # fmt: skip
-    """Prepare a problem for a strategy; the last four arguments are those of :func:`prepare_encoded`."""
+    """Prepare a problem for a strategy. Nodes get the server's ``split``; also see :func:`prepare_encoded`."""
     if isinstance(problem, Supervised):
         take_needs(problem, needs_of(strategy))
+        vars(problem)["_given_split"] = split or split_to_keep(problem, clients, randomness.seed, initial, resumed)
     prepare_encoded(problem, clients, randomness, initial, resumed)
+    if not isinstance(resumed, Path) and (seed := split_seed(problem)) is not None and split is None:
+        warn_once(f"initial={initial}: takes partition.seed={seed} from its run, to hold out the same examples")
     if arithmetic.winograd:
         offer_convolutions(problem, strategy)
     if arithmetic.flushes_subnormals:

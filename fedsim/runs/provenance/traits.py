@@ -14,6 +14,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.introspection import argument_defaults
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
+from fedsim.problems.held_out import split_entries
 from fedsim.runs.parts import PARTS, find
 from fedsim.runs.provenance.initial_privacy import as_identity
 from fedsim.runs.provenance.loaded_data import EXAMPLES
@@ -63,7 +64,7 @@ def _unused(sim: Simulation, config: Mapping[str, Any]) -> list[str]:
 
 
 def _data_traits(problem: LabelledProblem) -> dict[str, Any]:
-    traits: dict[str, Any] = {}
+    traits = split_entries(problem)
     if entry := problem._data_use.entry:
         traits["data_use"] = entry
     if examples := problem._examples_sha256:
