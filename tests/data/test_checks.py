@@ -231,13 +231,13 @@ def test_class_weights_mend_a_rare_class(
 
 
 def test_a_sweep_warns_once(tmp_path: Path) -> None:
-    clean().to_csv(tmp_path / "west_test.csv", index=False)
+    clean().to_csv(tmp_path / "west.csv", index=False)
     settings = ["data=table", "data.path=*.csv", "data.scaling=features", "model=logistic", "clients=2", "cohort=2"]
     command = [sys.executable, "-m", "fedsim", "run", "-m", *settings, "rounds=1", "seed=0,1", "out=sweep"]
-    clean().sample(frac=0.5, random_state=0).to_csv(tmp_path / "north.csv", index=False)
+    clean().to_csv(tmp_path / "north.csv", index=False)
     printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert (printed.stdout + printed.stderr).count("is named like a test file") == 1
-    assert "is named like a test file" in (tmp_path / "sweep/seed1/run.log").read_text()
+    assert (printed.stdout + printed.stderr).count("west.csv have the same rows") == 1
+    assert "west.csv have the same rows" in (tmp_path / "sweep/seed1/run.log").read_text()
 
 
 def test_a_site_with_only_late_rows_is_announced(caplog: pytest.LogCaptureFixture) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from fedsim.core.checks import normal_name
 from fedsim.core.errors import ConfigError
 from fedsim.data.summary import listed
 
@@ -20,7 +21,11 @@ KINDS = {
     "conll": (".conll", ".conllu", ".iob", ".iob2", ".bio"),
 }
 
-PART_WORD = re.compile(r"(?:(?<![^\W_])|(?<=[a-z])(?=T))(?i:(train|test)(?:ing)?(?:[ _-]?(?:set|data))?)(?![^\W\d_])")
+PART_WORD = re.compile(
+    r"(?:(?<![^\W_])|(?<=[a-z])(?=[TV]))"
+    r"(?i:(train|test|val)(?:(?<!val)ing|(?<=val)id(?:ation)?)?(?:[ _-]?(?:set|data))?)"
+    r"(?:(?![^\W\d_])|(?<=[a-z])(?=[A-Z]))"
+)
 """The word in a path that names a part, as in ``north_test.csv``, ``NorthTest.csv`` or ``test/north.csv``."""
 
 PREFERRED = (".csv", ".tsv", ".txt", ".parquet")
@@ -33,8 +38,6 @@ class TableFiles(NamedTuple):
     train: list[Path]
     test: list[Path]
     left_out: str = ""
-    doubtful: Sequence[Path] = ()
-    """Training files that are named like test files."""
 
 
 def table_kind(path: Path) -> str:
@@ -62,6 +65,9 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
     Args:
         path: the setting ``data.path``.
         all_are_clients: whether a folder needs no file whose name begins with ``train``.
+
+    Raises:
+        ConfigError: if there is no file for training, a test file has no place, or a table is there in two formats.
     """
     found, root = matches(path), Path(path)
     if root.is_file():
@@ -79,8 +85,33 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
         if not (files.train and may_have_any_names):
             hint = "; for one file per client set data.client=file" if tables and root.is_dir() else ""
             raise ConfigError(f"data.path={path}: there is no table in it whose name begins with train{hint}")
+    _check_places(path, files, [each for each in tables if not parts[each]], base)
+    _check_formats(path, [*files.train, *files.test])
     used = {*files.train, *files.test}
     return files._replace(left_out=_describe_left_out([each for each in found if each not in used], parts, base))
+
+
+def _check_places(path: str, files: TableFiles, others: Sequence[Path], base: Path) -> None:
+    """Reject test and validation files that would be trained on, and test files among ``others`` that are not used."""
+    trained = [each for each in files.train if _part(each.name) != "train"]
+    misplaced = _named(trained, "val", base) + _named([*trained, *others], "test", base)
+    if names := dict.fromkeys(each.relative_to(base) for each in misplaced if each not in files.test):
+        raise ConfigError(
+            f"data.path={path}: {listed(names)}: named for testing or validation, but not usable as such; name test "
+            "files test.csv, or north_test.csv beside north.csv, and rename or move other files"
+        )
+
+
+def _check_formats(path: str, files: Sequence[Path]) -> None:
+    """Reject two files of a folder whose names differ only in the format."""
+    first: dict[tuple[Path, str], Path] = {}
+    for file in files:
+        other = first.setdefault((file.parent, normal_name(_stem(file)).casefold()), file)
+        if other.suffix != file.suffix:
+            raise ConfigError(
+                f"data.path={path}: {other.name} and {file.name} seem to be one table in two formats; move one away, "
+                "or choose one format by a pattern such as *.csv"
+            )
 
 
 def _candidates_in(folder: Path) -> list[Path]:
@@ -103,13 +134,14 @@ def _of_part(parts: Mapping[Path, str], part: str) -> list[Path]:
 
 
 def _paired_by_name(tables: Sequence[Path], base: Path) -> TableFiles:
-    """Return ``north_test.csv`` as a test file if there is ``north.csv``, and all other data as training files."""
+    """Return ``test.csv``, and ``north_test.csv`` beside ``north.csv``, as test files, and all others for training."""
     data = [each for each in tables if not _is_note(each)]
-    named = _named_test(data, base)
+    named = _named(data, "test", base)
     others = [each for each in data if each not in named]
-    test = [each for each, twin in zip(named, twins_of(named, others, base), strict=True) if twin is not None]
-    train = [each for each in data if each not in test]
-    return TableFiles(train, test, doubtful=[each for each in named if each not in test])
+    twins = dict(zip(named, twins_of(named, others, base), strict=True))
+    shared = [each for each in named if each.parent == base and not without_part(_stem(each))]
+    test = [each for each in named if twins[each] is not None or each in shared]
+    return TableFiles([each for each in data if each not in test], test)
 
 
 def _describe_left_out(unused: Sequence[Path], parts: Mapping[Path, str], base: Path) -> str:
@@ -140,14 +172,15 @@ def _without_descriptions(tables: Sequence[Path]) -> list[Path]:
     parts = {_part(each.name) for each in usual if not _is_note(each)}
     if not parts:
         return lines or [each for each in tables if table_kind(each) == "json"] or usual
-    if "" in parts:
-        return usual
-    kept = {*usual, *(each for each in lines if _stem(each).lower() in {"train", "test"} - parts)}
+    lacking = {"train", "test"} - parts
+    if "" in parts:  # these are the training files
+        lacking.discard("train")
+    kept = {*usual, *(each for each in lines if _stem(each).lower() in lacking)}
     return [each for each in tables if each in kept]
 
 
-def _named_test(files: Sequence[Path], base: Path) -> list[Path]:
-    return [each for each in files if _part_word(each.relative_to(base)) == "test"]
+def _named(files: Sequence[Path], part: str, base: Path) -> list[Path]:
+    return [each for each in files if _part_word(each.relative_to(base)) == part]
 
 
 def _is_note(file: Path) -> bool:
@@ -159,7 +192,7 @@ def _stem(file: Path) -> str:
 
 
 def _part_word(file: Path) -> str:
-    """Return ``train`` or ``test`` if a file's relative path has such a word, and otherwise the empty text."""
+    """Return ``train``, ``test`` or ``val`` for the last such word in a relative path; empty if it has none."""
     words = PART_WORD.findall(str(file.with_name(_stem(file))))
     return str(words[-1]).lower() if words else ""
 
@@ -180,7 +213,7 @@ def twins_of(test: Sequence[Path], train: Sequence[Path], base: Path | None = No
     def key(file: Path, part: str) -> str:
         name = str(file.relative_to(base).with_name(_stem(file)))
         name = without_part(name) if _part_word(file.relative_to(base)) == part else name
-        return re.sub(r"[\W_]+", " ", name).casefold()
+        return re.sub(r"[\W_]+", " ", normal_name(name)).casefold()
 
     positions = {key(each, "train"): at for at, each in enumerate(train)}
     return [positions.get(key(each, "test")) for each in test]
@@ -192,7 +225,10 @@ def _entries(folder: Path) -> list[Path]:
 
 
 def _part(name: str) -> str:
-    return next((each for each in ("train", "test") if name.lower().startswith(each)), "")
+    """Return ``train`` if a name begins with this word, ``test`` if with these letters, and otherwise nothing."""
+    if name.lower().startswith("train") and PART_WORD.match(name):
+        return "train"
+    return "test" if name.lower().startswith("test") else ""  # CoNLL has testa and testb
 
 
 def client_names(files: Sequence[Path]) -> list[str]:

@@ -83,17 +83,12 @@ def _read_alike(files: Sequence[Path], read: Callable[..., Table], texts: Sequen
 
 
 def _report_files(table: Table, found: TableFiles) -> None:
-    """Note which files are used and which are left out, and warn of those that may be mistakes."""
+    """Note which files are used and which are left out, and warn of copies."""
     names, count = _short_names([*found.train, *found.test]), len(found.train)
     if len(names) > 1:
         tested = f"; for testing {listed(names[count:])}" if found.test else ""
         table.notes.insert(0, f"{counted(count, 'file')} for training ({listed(names[:count])}){tested}")
         _warn_of_copies(table, found.train)
-    for file in found.doubtful:
-        table.warn(
-            f"{file.name} is named like a test file, but is trained on, because no training file has the rest of its "
-            "name; name them like north.csv and north_test.csv"
-        )
     if found.left_out:
         table.notes.append(f"left out: {found.left_out}")
 
@@ -115,15 +110,12 @@ def _short_names(files: Sequence[Path]) -> list[str]:
 
 
 def _warn_of_copies(table: Table, files: Sequence[Path]) -> None:
-    """Warn of training files with the same bytes, or with the same name in two formats."""
+    """Warn of training files with the same bytes."""
     by_size: dict[int, list[Path]] = {}
-    by_stem: dict[Path, Path] = {}
     for file in files:
         similar = by_size.setdefault(file.stat().st_size, [])
-        twin = next((each for each in similar[:20] if filecmp.cmp(each, file, shallow=False)), None)
-        twin = twin or by_stem.setdefault(Path(str(file).removesuffix(".gz")).with_suffix(""), file)
-        if twin != file:
-            table.warn(f"{twin.name} and {file.name} seem to have the same rows, which are then used twice")
+        if twin := next((each for each in similar[:20] if filecmp.cmp(each, file, shallow=False)), None):
+            table.warn(f"{twin.name} and {file.name} have the same rows, which are then used twice")
         similar.append(file)
 
 
