@@ -222,6 +222,12 @@ def two_spellings(names: Iterable[str], plain: Callable[[str], str]) -> tuple[st
     return next(((seen, name) for name in names if (seen := first.setdefault(plain(name), name)) != name), None)
 
 
+def normal_name(name: Any) -> str:
+    """Return a name in Unicode's form NFKC, without invisible characters, and with single spaces between its words."""
+    visible = re.sub("[\xad\u200b\u200e\u200f\u2060\ufeff]", "", unicodedata.normalize("NFKC", str(name)))
+    return " ".join(visible.split()) or str(name)  # a space and a line break may be two classes
+
+
 def plain_name(name: Any) -> str:
     """Return a name without the differences of letter case, spaces and underscores."""
-    return re.sub(r"[\s_\ufeff]+", " ", unicodedata.normalize("NFKC", str(name))).strip().casefold()
+    return re.sub(r"[\s_\ufeff]+", " ", normal_name(name)).strip().casefold()

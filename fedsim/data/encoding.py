@@ -27,7 +27,7 @@ ROUNDING = 1e-3
 """By how much rounding may move a value out of 0 to 1."""
 
 IN_ORDER = "clients_in_order"
-"""The key in ``Encoding.inputs`` of a run whose clients keep the order of their numbers, if all take part."""
+"""The key in ``Encoding.inputs`` of a run whose clients keep the order of their numbers or names, if all take part."""
 
 
 @dataclass(frozen=True)

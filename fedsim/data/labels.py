@@ -10,8 +10,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import suggest
+from fedsim.core.checks import plain_name, suggest, two_spellings
 from fedsim.core.errors import ConfigError
+from fedsim.core.spellings import spellings
 from fedsim.data.arrays import as_array, item_type
 
 ClientNames = tuple[Any, ...] | dict[int, str]
@@ -74,6 +75,15 @@ def _numbers_or_texts(where: str, y: Any) -> NDArray[Any]:
     return items if items.dtype.kind == "U" and items.size else whole_numbers(where, items, bits=63).numpy()
 
 
+def _in_one_spelling(arrays: list[NDArray[Any]], known: Sequence[Any] | None = None) -> list[NDArray[Any]]:
+    """Replace the texts in arrays of labels or ids by their :func:`~fedsim.core.spellings.spellings`."""
+    texts = [text for each in arrays if each.dtype.kind == "U" for text in np.unique(each).tolist()]
+    spelled = spellings(texts, [each for each in known or () if isinstance(each, str)])
+    if all(spelled[each] == each for each in texts):
+        return arrays
+    return [np.array([spelled.get(item, item) for item in each.tolist()]) for each in arrays]
+
+
 def _as_numbers(arrays: list[NDArray[Any]]) -> tuple[list[NDArray[Any]], dict[int, str]]:
     """Convert arrays of labels or ids to whole numbers if all texts in them are such numbers, and otherwise to texts.
 
@@ -120,13 +130,13 @@ def number_classes(
         of classes; and the label of each class, or None if the labels are ``0 .. k - 1``.
 
     Raises:
-        ConfigError: for missing labels, and for labels in ``test`` or ``train`` that are not a class.
+        ConfigError: for missing labels, labels that are not a class, and unlisted classes that differ only in case.
     """
     arrays = {f"{name}: y_train": train} | ({} if test is None else {f"{name}: y_test": test})
-    given = [_numbers_or_texts(where, each) for where, each in arrays.items()]
+    given = _in_one_spelling([_numbers_or_texts(where, each) for where, each in arrays.items()], label_names)
     labels, written = _as_numbers(given)
     if label_names is None:
-        label_of_class = _labels_of_classes(labels)
+        label_of_class = _labels_of_classes(name, labels)
     else:
         (label_of_class,), written = _as_numbers([_numbers_or_texts(f"{name}: label_names", list(label_names))])
         if len(np.unique(label_of_class)) < len(label_of_class):
@@ -144,13 +154,14 @@ def number_classes(
     return classes, class_count, names
 
 
-def _labels_of_classes(labels: list[NDArray[Any]]) -> NDArray[Any]:
+def _labels_of_classes(name: str, labels: list[NDArray[Any]]) -> NDArray[Any]:
     """Return the label of each class: the sorted labels of the training examples.
 
     If the largest training label is ``k - 1``, and all smaller numbers occur in the training or the test examples, the
     result is ``0 .. k - 1``. So numbered classes keep their numbers if one of them has no training example.
 
     Args:
+        name: name of the data in error messages.
         labels: labels for training, followed by the labels for testing if there are any.
     """
     train = np.unique(labels[0])
@@ -159,6 +170,11 @@ def _labels_of_classes(labels: list[NDArray[Any]]) -> NDArray[Any]:
         numbers: NDArray[Any] = all_labels[all_labels <= train[-1]]
         if numbers[0] == 0 and len(numbers) == train[-1] + 1:
             return numbers
+    elif pair := two_spellings(train.tolist(), plain_name):
+        raise ConfigError(
+            f"{name}: the classes {pair[0][:60]!r} and {pair[1][:60]!r} differ only in letter case or underscores; "
+            "spell them the same, or list all classes in data.classes (for a Dataset: label_names)"
+        )
     return train
 
 
@@ -183,7 +199,7 @@ def number_clients(where: str, ids: Any) -> tuple[Tensor, ClientNames | None]:
     Whole numbers from 0 to 2^31 - 1 stay as they are. Other ids are numbered in order of their first example.
     The second result contains the id of each number, or is None if the ids have not changed.
     """
-    (given,), written = _as_numbers([_numbers_or_texts(where, ids)])
+    (given,), written = _as_numbers(_in_one_spelling([_numbers_or_texts(where, ids)]))
     if given.dtype.kind == "i" and 0 <= given.min() <= given.max() < 2**31:
         return torch.from_numpy(given), written or None
     sorted_ids, first_examples, positions = np.unique(given, return_index=True, return_inverse=True)

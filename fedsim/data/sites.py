@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.spellings import spellings
 from fedsim.data.dataset import Dataset
 
 
@@ -35,7 +36,8 @@ class Sites:
         names = [str(each if data.client_names is None else data.client_names[each]) for each in ids.tolist()]
         if data.test_clients is None or len(data.test_clients) != len(data.test_y):
             return cls(tuple(names), of_train, np.full(len(data.test_y), -1))
-        tested = data.test_clients.tolist()
+        spelled = spellings(dict.fromkeys(data.test_clients.tolist()), names)
+        tested = [spelled[each] for each in data.test_clients.tolist()]
         known = {"", *names}
         names += [each for each in dict.fromkeys(tested) if each not in known]
         positions = {"": -1} | {name: at for at, name in enumerate(names)}

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.checks import check_choice, check_int
+from fedsim.core.checks import check_choice, check_int, normal_name
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.arrays import as_array, item_type
 from fedsim.data.labels import IGNORED, number_classes, one_per_example, whole_numbers
@@ -183,7 +183,8 @@ class Classes(_Numbered):
         fitted, names = number_classes(name, train, test, known.labels), list(known.labels)
         # Names that the data have given are in alphabetical order, which few files with numbers follow.
         is_sorted = all(isinstance(each, str) and not each.isdecimal() for each in names) and names == sorted(names)
-        if known.names is None and is_sorted and not np.isin(np.asarray(train).astype(str), names).any():
+        first = np.ravel(train)[:1].astype(str)[0]
+        if known.names is None and is_sorted and normal_name(first) not in map(normal_name, names):
             order = ", ".join(f"{at} = {each}" for at, each in enumerate(names[:2]))
             warn_once(f"{name}: its numbers are read as {order} and so on; write the names if that is wrong")
         return fitted

@@ -30,10 +30,14 @@ def labels_and_classes(
     return target_kind(targets).fit(name, train, test, known)
 
 
-def names_of_classes(classes: int | None, label_names: Iterable[Any] | None, targets: str) -> Iterable[Any] | None:
-    """Return the ``label_names`` that give so many ``classes``; these are arguments of ``Dataset.from_arrays``."""
+def names_of_classes(classes: Any, label_names: Iterable[Any] | None, targets: str) -> Iterable[Any] | None:
+    """Return the ``label_names`` for a number or list of ``classes``; arguments of ``Dataset.from_arrays``."""
     if classes is None:
         return label_names
+    if isinstance(classes, list | tuple):
+        if targets != "classes" or label_names is not None:
+            raise ConfigError(f"classes={classes}: is only for targets=classes without other names; leave it out")
+        return classes
     count = target_kind(targets).checked_classes(targets, classes) or 0
     names = range(count) if label_names is None else tuple(label_names)
     if len(names) != count:

@@ -16,8 +16,8 @@ from typing_extensions import override
 from fedsim.core.checks import check_bool, check_choice, check_path, suggest
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.randomness import Draw
-from fedsim.core.spellings import warn_of_similar_names
-from fedsim.devices.graphs import Graph, in_order, warn_of_parts
+from fedsim.core.spellings import in_order, warn_of_similar_names
+from fedsim.devices.graphs import Graph, warn_of_parts
 from fedsim.devices.names import ClientNames, plain_id, positions_of
 from fedsim.topology import Adjacency, Topology, _graph, equal_shares
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -15,7 +14,7 @@ from typing_extensions import override
 from fedsim.core.checks import check_bool
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
-from fedsim.core.spellings import warn_of_similar_names
+from fedsim.core.spellings import in_order, warn_of_similar_names
 from fedsim.data.hashing import content_sha256
 from fedsim.devices.names import ClientNames, positions_of
 from fedsim.topology import (
@@ -118,13 +117,6 @@ def as_topology(topology: Any, directed: bool = False) -> Any:
     if hasattr(topology, "check") and not isinstance(topology, type):
         return topology
     return Graph(topology, directed=directed)
-
-
-def in_order(names: Collection[str]) -> tuple[str, ...]:
-    """Sort names, with ``n2`` before ``n10``."""
-    return tuple(
-        sorted(names, key=lambda name: (re.sub(r"\d+", lambda digits: digits[0].zfill(20), name.casefold()), name))
-    )
 
 
 def warn_of_parts(where: str, peers: int, edges: NDArray[np.int64], directed: bool = False) -> None:

@@ -32,8 +32,8 @@ def move_devices(
     # Only compute models and those that read tables can take the draw of another client.
     movable = {group: model for group, model in models.items() if hasattr(model, "_speeds_drawn_by")}
     for group, model in movable.items():
-        if hasattr(model, "matches_by_position") and model.match:
-            raise ConfigError(f"{where}: {group}.match has assigned the devices; leave out one of the two")
+        if hasattr(model, "assigns_rows") and model.assigns_rows():
+            raise ConfigError(f"{where}: the table has assigned the devices; leave it out, or set {group}.match=false")
     slowness = np.array(compute.slowness())
     if slowness.min() == slowness.max():
         raise ConfigError(f"{where}: all devices are equally fast; take a compute model such as lognormal")

@@ -1,7 +1,7 @@
 """The device models that use a trace of real devices (:mod:`fedsim.devices.trace_files`).
 
-For each client, a random device is drawn, uniformly with replacement. With the setting ``match``, each client has its
-own row instead. The client has the speed, the bandwidths and the availability of this device.
+Each client gets the device with its name, or else a random one, uniformly with replacement; the setting ``match`` has
+other rules. The client has the speed, the bandwidths and the availability of this device.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.checks import check_bool, check_path
+from fedsim.core.checks import check_bool, check_path, normal_name
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import Nanoseconds
 from fedsim.core.randomness import Draw, Ids, Randomness
@@ -41,14 +41,26 @@ class _Matching:
     """Gives each client a row of a trace, according to the setting ``match``."""
 
     path: str
-    match: bool | str = False
+    sha256: str
+    match: bool | str | None = None
+    _match_of_table: bool | str | None = None
+    """The setting ``match`` of another model that reads the same table."""
     _client_names: tuple[str, ...] | None = None
     _speeds_drawn_by: Ids | None = None
     """As in :class:`~fedsim.devices.compute.Compute`."""
 
+    @property
+    def _rule(self) -> bool | str | None:
+        return self._match_of_table if self.match is None else self.match
+
+    def assigns_rows(self) -> bool:
+        """Return whether each client has its own row, and not a random one."""
+        return bool(self._rule) or self._client_names is not None
+
     def use_client_names(self, names: ClientNames) -> None:
         """Store the names that clients have in the data, if rows may be found by them; called before ``prepare``."""
-        if self.match in (True, "name"):
+        self._client_names = None
+        if self._rule not in (False, "position") and load_trace(self.path).names is not None:
             self._client_names = names()
 
     def edge_names(self, group: str, clients: int, randomness: Randomness) -> NDArray[Any] | None:
@@ -58,34 +70,26 @@ class _Matching:
 
     def matches_by_position(self) -> bool:
         """Return whether client i gets row i."""
-        return bool(self.match) and self._by_position(load_trace(self.path))
-
-    def _by_position(self, trace: Trace) -> bool:
-        return self.match == "position" or (self.match is True and (self._client_names is None or trace.names is None))
+        return self._rule == "position" or (self._rule is True and self._client_names is None)
 
     def _rows(self, group: str, trace: Trace, clients: int, randomness: Randomness) -> NDArray[np.int64]:
         """Return the position of each client's row, ``[clients]``; ``group`` is for messages."""
         from fedsim.data.summary import shown
 
-        if not self.match:
+        if not self.assigns_rows():
             drawn = trace.draw_devices(clients, randomness)
             return drawn if self._speeds_drawn_by is None else drawn[self._speeds_drawn_by]
         where, names = f"{group}.path={self.path}", self._client_names
-        if self._by_position(trace):
+        if self.matches_by_position():
+            if self._rule is True and min(numbered := positions_of(map(str, range(clients)), trace.names or ())) >= 0:
+                return np.array(numbered)
             line = f"{where}: has {trace.devices} rows for {clients} clients"
             if trace.devices < clients:
                 raise ConfigError(f"{line}; add rows, or set clients={trace.devices}")
             if trace.devices > clients:
                 warn_once(f"{line}; only the first {clients} are used")
-            if self.match is True and trace.names is not None:
-                numbered = positions_of(map(str, range(clients)), trace.names)
-                if min(numbered) >= 0 and numbered != list(range(clients)):
-                    warn_once(
-                        f"{where}: client i gets row i, although the column device numbers the rows in another order; "
-                        f"set {group}.match=name to use these numbers"
-                    )
             return np.arange(clients)
-        remedy = f"or set {group}.match=position"
+        remedy = f"or set {group}.match=position, or {group}.match=false for random rows"
         if trace.names is None:
             raise ConfigError(f"{where}: has no column device with the names of the clients; add it, {remedy}")
         wanted = names or tuple(map(str, range(clients)))
@@ -94,10 +98,11 @@ class _Matching:
             name = shown(wanted[rows.argmin()])
             why = "" if names else " (clients only have names with partition=natural or partition=file)"
             raise ConfigError(f"{where}: no row has the client '{name}' in the column device{why}; add one, {remedy}")
-        counts = Counter(trace.names)
-        if repeated := [row for row in rows.tolist() if counts[trace.names[row]] > 1]:
-            name = trace.names[repeated[0]]
-            first, last = trace.numbers[trace.names.index(name)], trace.numbers[repeated[0]]
+        devices = list(map(normal_name, trace.names))
+        counts = Counter(devices)
+        if repeated := [devices[row] for row in rows.tolist() if counts[devices[row]] > 1]:
+            name = repeated[0]
+            first, *_, last = (number for number, each in zip(trace.numbers, devices, strict=True) if each == name)
             raise ConfigError(f"{where}: rows {first} and {last} have '{shown(name)}' as device; give each one row")
         return rows
 
@@ -107,8 +112,9 @@ class TraceCompute(FlopCompute, _Matching):
 
     Args:
         path: table of the devices, or folder of the trace.
-        match: which row a client gets: False for a random one; ``position`` for row i of client i; ``name`` for the row
-            whose column ``device`` has the client's name; True for ``name`` if both have names, otherwise ``position``.
+        match: which row a client gets: ``name`` for the row whose column ``device`` has its name; ``position`` for row
+            i of client i; False for a random one. None is ``name`` if the table names the clients, otherwise False.
+            True is ``name`` if both have names or numbers, otherwise ``position``.
     """
 
     _caveat = ""
@@ -119,7 +125,7 @@ class TraceCompute(FlopCompute, _Matching):
         jitter: float = 0.0,
         jitter_law: str = "lognormal",
         *,
-        match: bool | str = False,
+        match: bool | str | None = None,
         **more: Any,
     ) -> None:
         super().__init__(jitter, jitter_law, **more)
@@ -197,7 +203,7 @@ class TraceCompute(FlopCompute, _Matching):
 
     @override
     def device_names(self) -> NDArray[Any] | None:
-        if not self.match or self._trace.names is None:
+        if not self.assigns_rows() or self._trace.names is None:
             return None
         rows = self._rows("compute", self._trace, len(self.seconds_per_step), self._randomness)
         return np.array(self._trace.names, dtype=object)[rows]
@@ -209,7 +215,7 @@ class TraceNetwork(_Matching, Network):
     Args:
         path: table of the devices, or folder of the trace.
         latency: seconds before the first byte arrives; not part of the trace.
-        match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
+        match: which row a client gets, as in ``compute=trace``.
     """
 
     def __init__(
@@ -217,7 +223,7 @@ class TraceNetwork(_Matching, Network):
         path: str | None = None,
         latency: float = 0.05,
         *,
-        match: bool | str = False,
+        match: bool | str | None = None,
         server_in: float | None = None,
         server_out: float | None = None,
     ) -> None:
@@ -240,10 +246,10 @@ class TraceAvailability(_Matching, Switching):
         path: folder of the trace.
         shift: whether each client starts at a random point of its device's period. Otherwise all clients start at the
             beginning, so that they have the same time of day.
-        match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
+        match: which row a client gets, as in ``compute=trace``.
     """
 
-    def __init__(self, path: str | None = None, shift: bool = False, *, match: bool | str = False) -> None:
+    def __init__(self, path: str | None = None, shift: bool = False, *, match: bool | str | None = None) -> None:
         self.path, trace = _configured_trace(path, "period")
         self.sha256, self.match = trace.sha256, _check_match(match)
         self.shift = check_bool("shift", shift)
@@ -297,10 +303,10 @@ class TraceBernoulli(_Matching, Slotted):
     Args:
         path: table of the devices, or folder of the trace.
         slot: seconds per slot, or ``round`` for a new draw in each round.
-        match: which row a client gets: False for a random one, ``position``, ``name`` or True, as in ``compute=trace``.
+        match: which row a client gets, as in ``compute=trace``.
     """
 
-    def __init__(self, path: str | None = None, slot: float | str = 60.0, *, match: bool | str = False) -> None:
+    def __init__(self, path: str | None = None, slot: float | str = 60.0, *, match: bool | str | None = None) -> None:
         super().__init__(slot)
         self.path, trace = _configured_trace(path, PROBABILITY)
         self.sha256, self.match = trace.sha256, _check_match(match)
@@ -366,7 +372,7 @@ def _require(path: str, trace: Trace, *needed: str) -> None:
         raise ConfigError(text)
 
 
-def _check_match(match: Any) -> bool | str:
-    if not isinstance(match, (bool, str)) or match not in (False, True, "position", "name"):
+def _check_match(match: Any) -> bool | str | None:
+    if not isinstance(match, bool | str | None) or match not in (None, False, True, "position", "name"):
         raise ConfigError(f"match={match}: must be false for random rows, position, name, or true for either")
     return match

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.spellings import warn_of_similar_names
+from fedsim.core.spellings import spellings, warn_of_similar_names
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -66,7 +66,7 @@ def read_written_tables(
     presence = read_file(paths[1], verbatim=["device"], where=places[1], expected=["online", "offline"])
     names, of_span = (pd.Index(each.frame[each.require("device")]) for each in (devices, presence))
     _reject_first(devices, names.duplicated(), "repeats an earlier device; give each one row")
-    device = names.get_indexer(of_span)
+    device = names.get_indexer(of_span.map(spellings(of_span.unique().tolist(), names.tolist())))
     if (device < 0).any():  # otherwise the warning about the table of the devices has the same names
         warn_of_similar_names(places[1], map(str, of_span.unique()))
     _reject_first(presence, device < 0, f"has a device that is not in {paths[0].name}")

@@ -88,7 +88,7 @@ def test_what_cannot_be_right_is_rejected_with_its_place(what: str) -> None:
 
 REPORTED: dict[str, tuple[Callable[[], str], str]] = {
     "few units": (lambda: cells(lambda at: f"{36 + at % 2 * 24} months"), "numbers with units"),
-    "spellings": (lambda: labels(lambda at: ["well", "sick", "SICK"][at % 3]), "'sick' and 'SICK'"),
+    "spellings": (lambda: cells(lambda at: ["well", "sick", "SICK"][at % 3]), "'SICK' and 'sick'"),
     "stray label": (lambda: labels(lambda at: "?" if at == 4 else ["well", "sick"][at % 2]), "'?' (1 row)"),
     "sums": (lambda: cells(lambda at: 2, "60,85,15"), "row 32 seems to hold totals"),
     "a name twice": (lambda: table("a,a,label", lambda at: f"1,2,{at % 2}"), "has a more than once"),

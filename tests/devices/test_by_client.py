@@ -129,7 +129,7 @@ def test_equal_shares_move_nothing_and_get_a_warning(caplog):
 
 def test_slow_classes_that_cannot_work_are_rejected(table):
     matched = TraceNetwork(table, match="position")
-    with pytest.raises(ConfigError, match=r"network\.match has assigned the devices"):
+    with pytest.raises(ConfigError, match=r"has assigned the devices.*network\.match=false"):
         System(compute.LognormalCompute(slow_classes=[0]), matched).prepare(3, Randomness(0), lambda: COUNTS[:3])
     with pytest.raises(ConfigError, match="all devices are equally fast"):
         prepared(System(compute.ConstantCompute(slow_classes=[0])))

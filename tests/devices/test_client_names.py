@@ -57,24 +57,33 @@ def hub(found):
 
 @pytest.mark.parametrize("names", [NAMES, ("7", "30", "2"), ("hub", "1", "2")])
 @pytest.mark.parametrize("form", ["edges", "graph", "frame", "gml"])
-def test_the_hub_has_its_own_examples(names, form, caplog):
+def test_the_hub_has_its_own_examples(names, form):
     graph = nx.star_graph(names)
     gml = EdgeFile(written("star.gml", "\n".join(nx.generate_gml(graph))))
     topology = {"edges": star(*names), "graph": graph, "frame": nx.to_pandas_adjacency(graph), "gml": gml}[form]
     assert hub(run(parts(names), topology)).samples == 1
-    assert "position" not in caplog.text
 
 
 @pytest.mark.parametrize("more", [[], ["south"]])
-@pytest.mark.parametrize(("match", "rows"), [(True, [2, 3, 1]), ("name", [2, 3, 1]), ("position", [1, 2, 3])])
+@pytest.mark.parametrize(
+    ("match", "rows"), [(None, [2, 3, 1]), (True, [2, 3, 1]), ("name", [2, 3, 1]), ("position", [1, 2, 3])]
+)
 def test_clients_get_their_rows(match, rows, more):
     found = run(parts(), compute=TraceCompute(table(["East", "West", "Site #2", *more]), match=match))
     assert found.clients.seconds_per_step.tolist() == rows
 
 
-def test_random_rows_stay_random():
-    named, other = (run(each, compute=TraceCompute(table(NAMES))).clients for each in (parts(), Iid()))
+@pytest.mark.parametrize(("names", "match"), [(NAMES, False), (("pi", "phone", "laptop"), None)])
+def test_rows_are_drawn_on_request_or_if_they_name_no_client(names, match):
+    named, other = (run(each, compute=TraceCompute(table(names), match=match)).clients for each in (parts(), Iid()))
     assert named.seconds_per_step.tolist() == other.seconds_per_step.tolist() != [1, 2, 3]
+
+
+@pytest.mark.parametrize("match", [True, "position"])
+def test_the_network_follows_the_match_of_the_same_table(match):
+    path = table(("pi", "pi", "phone"))
+    found = run(Iid(), None, TraceCompute(path, match=match), TraceNetwork(path)).clients
+    assert (found.up_bytes_per_second / 125e3).tolist() == found.seconds_per_step.tolist() == [1, 2, 3]
 
 
 def test_graphs_and_tables_agree_without_a_named_partition():
@@ -83,18 +92,19 @@ def test_graphs_and_tables_agree_without_a_named_partition():
     assert run(Iid(), None, compute, network).clients.up_bytes_per_second.tolist() == [375e3, 250e3, 125e3]
 
 
-def test_other_names_are_matched_by_position_with_a_warning(caplog):
-    found = run(parts(), star("wset", *NAMES[1:]), TraceCompute(table([2, 1, 0]), match="name"))
+def test_wholly_other_names_are_matched_by_position():
+    found = run(parts(), star("c", "a", "b"), TraceCompute(table([2, 1, 0]), match="name"))
     assert (hub(found).samples, hub(found).device) == (3, "2")
-    assert "by position (the name 'west' is not in both), so the clients west, Site #2, east get east" in caplog.text
-    assert "east get 0, 1, 2" in caplog.text
 
 
-def test_numbers_in_their_order_and_one_table_for_all_get_no_warning(caplog):
-    run(parts("012"), star(1, 2, 3), TraceCompute(table(range(3)), match=True))
-    for names in NAMES, ("pi", "pi", "phone"):
-        run(Iid(), None, TraceCompute(table(names), match=True), TraceNetwork(table(names), match=True))
-    assert "position" not in caplog.text
+@pytest.mark.parametrize("match", [None, True])
+def test_names_that_agree_in_part_are_rejected(match):
+    names = "wset", *NAMES[1:]
+    with pytest.raises(fedsim.ConfigError, match="no row has the client 'west'"):
+        run(parts(), compute=TraceCompute(table(names), match=match))
+    for topology in star(*names), nx.star_graph(names):
+        with pytest.raises(fedsim.ConfigError, match="'wset'"):
+            run(parts(), topology)
 
 
 def test_a_missing_client_is_named():

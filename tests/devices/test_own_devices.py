@@ -118,8 +118,9 @@ def test_wrong_watts_get_their_row_if_energy_is_counted(tmp_path):
         run(fedsim.System(TraceCompute(path, match=True), costs=Energy()))
 
 
-@pytest.mark.parametrize(("numbers", "match", "warns"), [("201", True, 1), ("012", True, 0), ("201", "position", 0)])
-def test_numbers_of_devices_that_contradict_their_positions_get_a_warning(tmp_path, caplog, numbers, match, warns):
-    path = table(tmp_path, "device,seconds_per_step\n" + "".join(f"{each},1\n" for each in numbers))
-    run(fedsim.System(TraceCompute(path, match=match)))
-    assert caplog.text.count("compute.match=name") == warns
+@pytest.mark.parametrize(
+    ("numbers", "match", "rows"), [("201", True, [2, 3, 1]), ("5201", True, [3, 4, 2]), ("201", "position", [1, 2, 3])]
+)
+def test_a_client_gets_the_device_with_its_number(tmp_path, numbers, match, rows):
+    path = table(tmp_path, "device,seconds_per_step\n" + "".join(f"{n},{row}\n" for row, n in enumerate(numbers, 1)))
+    assert run(fedsim.System(TraceCompute(path, match=match))).clients["seconds_per_step"].tolist() == rows

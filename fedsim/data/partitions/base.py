@@ -38,7 +38,7 @@ class LabelTable:
     """Returns the number at one position of each flattened example, ``[n]``; None if the examples are not known."""
 
     numbers: Mapping[int, int] | None = None
-    """The number that the user has given to each of ``ids``; None if the clients are not numbered."""
+    """The user's number of each of ``ids``, or the rank of its name; None if the clients have neither."""
 
     _origin_of_rows: tuple[Indices, int] | None = None
     """The position of each example in the whole training set, and the size of that set; None if the table has all."""

@@ -14,9 +14,9 @@ from fedsim.data.partitions.base import Indices, LabelTable, Partition, fewer_cl
 class Natural(Partition):
     """Each client holds the examples of one natural client, such as a writer, a role or a person.
 
-    If your data number their clients and all take part, they keep this order: client 3 of the data is client 3 of the
-    run, or client 2 if the numbers begin at 1. Otherwise ``clients`` of them are drawn in random order, and the
-    examples of the others are not used. Client ``i`` then holds the same examples for all values of ``clients``.
+    If all take part, they are numbered from 0 in the order of their names, or of your numbers: client 3 of the data is
+    client 2 of the run if these begin at 1. Otherwise ``clients`` of them are drawn in random order, and the examples
+    of the others are not used. Client ``i`` then holds the same examples for all values of ``clients``.
 
     Args:
         minimum: smallest number of examples that a natural client must have to take part.

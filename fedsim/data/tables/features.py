@@ -13,6 +13,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from fedsim.core.checks import plain_name, two_spellings
+from fedsim.core.spellings import spellings
 from fedsim.data.arrays import as_array
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables import dates
@@ -182,8 +183,9 @@ def _categories(table: Table, name: Any, rows: NDArray[np.int64], markers: Seque
         )
     if len(texts) == len(table) > 2 * FEW:
         table.warn(f"column {shown(name)} has another text in each row; {table.leave_out(name)}")
-    warn_of_spellings(table, name, sorted(found), "categories")
-    return sorted(found)
+    categories = sorted(set(spellings(sorted(found)).values()))
+    warn_of_spellings(table, name, categories, "categories")
+    return categories
 
 
 def warn_of_spellings(table: Table, name: Any, texts: Sequence[str], what: str) -> None:
@@ -263,6 +265,8 @@ def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArra
     # A file has NA as a missing value, a data frame may have it as a text.
     gap = next((known[each] for each in MISSING if each in known), -1)
     found = [known.get(each, known.get(each.strip(), gap if each in (*MISSING, *markers) else -1)) for each in texts]
+    spelled = spellings(texts, feature.categories)
+    found = [at if at >= 0 else known.get(spelled[each], -1) for each, at in zip(texts, found, strict=True)]
     positions: NDArray[np.int32] = np.array(found, dtype=np.int32)[codes]
     if new := [text or "(empty)" for text, at in zip(texts, found, strict=True) if at < 0]:
         table.warn_of_misfit(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Sequence
 from dataclasses import replace
 from decimal import Decimal
@@ -13,9 +12,10 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from fedsim.core.checks import plain_name, suggest
+from fedsim.core.checks import normal_name, plain_name, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
+from fedsim.core.spellings import check_named_sites
 from fedsim.data.findings import MISSING_CODES, Findings, without_advice_for_features
 from fedsim.data.folds import Tested
 from fedsim.data.holding_out import Indices, Mask, Ties, too_large
@@ -64,7 +64,9 @@ class Split(NamedTuple):
 
 
 def keep_placed_rows(table: Table, roles: ColumnRoles) -> None:
-    """Remove the rows that lack a group or a time, if ``roles`` allows this; otherwise reject such rows."""
+    """Give each site one spelling. Remove rows without a group or a time if ``roles`` allows this, or reject them."""
+    if roles.client is not None and not table.holds_lists(roles.client):
+        table.unify_spellings(roles.client)
     for key, name in [*(("group", each) for each in as_list(roles.group)), *(("time", roles.time),)]:
         if name is None:
             continue
@@ -97,7 +99,7 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
     ties = _ties(table, groups, roles) if groups or roles.time is not None else None
     is_held = _held_out_sites(table, roles)
     if given or is_held.any() or roles.folds is not None:
-        train, test = _without_held_sites(table, roles, groups, is_held), np.flatnonzero(is_held)
+        train, test = _untested_rows(table, roles, groups, is_held), np.flatnonzero(is_held)
         if roles.folds is not None:
             train, of_fold = fold_rows(table, roles, train, groups[0] if groups else None, classes)
             test = np.union1d(test, of_fold)
@@ -109,13 +111,20 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
     return Split(train, rows, None if ties is None else ties.of(train), describe_tested(roles, groups, rows))
 
 
-def _without_held_sites(table: Table, roles: ColumnRoles, groups: Sequence[Indices], is_held: Mask) -> Indices:
-    """Return the rows that are neither of a held-out site, nor of a group that such a site has."""
-    is_kept = ~is_held
-    if groups and is_held.any():
-        is_kept &= ~np.isin(groups[0], groups[0][is_held])
-        _report_shared_groups(table, roles, int((~is_held).sum()), int(is_kept.sum()))
-    return np.flatnonzero(is_kept)
+def _untested_rows(table: Table, roles: ColumnRoles, groups: Sequence[Indices], is_held: Mask) -> Indices:
+    """Return the rows that are neither of a held-out site, nor of a group that such a site or the test table has."""
+    if not groups:
+        return np.flatnonzero(~is_held)
+    is_shared = np.isin(groups[0], np.concatenate([groups[0][is_held], *groups[1:]])) & ~is_held
+    rows, names = np.flatnonzero(~is_held & ~is_shared), as_list(roles.group)
+    shared, hint = f"a {listed(names)} that test rows have", ""
+    if roles.client not in (None, *names):
+        hint = f"; if each site numbers its own, set {table.setting('group', [roles.client, *names])}"
+    if not len(rows):
+        raise ConfigError(f"{table.where}: all training rows have {shared}{hint or '; test on other groups'}")
+    if is_shared.any():
+        table.notes.append(f"left out: {counted(int(is_shared.sum()), 'training row')} with {shared}{hint}")
+    return rows
 
 
 def _split_off_share(
@@ -152,14 +161,6 @@ def _described(table: Table, roles: ColumnRoles, ties: Ties, train: Indices, tes
     return f"the test rows {' and '.join(parts)}{reason}"
 
 
-def _report_shared_groups(table: Table, roles: ColumnRoles, before: int, after: int) -> None:
-    hint = f"if each site numbers its own, set {table.setting('group', [roles.client, *as_list(roles.group)])}"
-    if not after:
-        raise ConfigError(f"{table.where}: all groups also have rows at the sites that are held out; {hint}")
-    if after < before:
-        table.warn(f"{counted(before - after, 'training row')} left out, of groups that a held-out site has; {hint}")
-
-
 def _held_out_sites(table: Table, roles: ColumnRoles) -> Mask:
     """Return which rows are of the sites ``hold_out``."""
     wanted = as_list(roles.hold_out)
@@ -169,10 +170,11 @@ def _held_out_sites(table: Table, roles: ColumnRoles) -> Mask:
     if roles.client is None:
         raise ConfigError(f"{setting}: needs the sites of the rows; set {table.setting('client', 'COLUMN')}")
     texts, codes = table.texts(roles.client)
+    check_named_sites(setting, map(as_text, wanted), texts)
     positions = []
     for name in map(as_text, wanted):
         # Hydra reads 007 as the number 7.
-        found = [at for at, each in enumerate(texts) if each == name]
+        found = [at for at, each in enumerate(texts) if normal_name(each) == normal_name(name)]
         found = found or [at for at, each in enumerate(texts) if _plain_id(each) == _plain_id(name)]
         if len(found) != 1:
             raise ConfigError(f"{setting}: there is no site {shown(name)}, {suggest(name, map(shown, texts[:100]))}")
@@ -189,7 +191,8 @@ def _groups(tables: Sequence[Table], roles: ColumnRoles) -> list[Indices]:
     names = as_list(roles.group)
     if not names:
         return []
-    tables = [tables[0], *(each for each in tables[1:] if all(_has(each, name) for name in names))]
+    tests = [replace(each, lacking={}) for each in tables[1:]]  # files without a column have empty cells
+    tables = [tables[0], *(each for each in tests if all(_has(each, name) for name in names))]
     combined = np.zeros(sum(map(len, tables)), dtype=np.int64)
     is_gap = np.zeros(len(combined), dtype=bool)
     for name in names:
@@ -221,7 +224,7 @@ def _plain_id(text: str) -> str:
     """
     if text.isdecimal():
         return text.lstrip("0")
-    text = unicodedata.normalize("NFKC", text).strip().casefold()
+    text = normal_name(text).strip().casefold()
     if re.fullmatch(r"\+?\d{1,30}([.,]0{1,2}|(\.\d+)?e\+\d\d?)", text, re.A):
         text = f"{Decimal(text.replace(',', '.')).to_integral_value():f}"
     return re.sub(r"(?<!\d)0+|(?<![\d\s_-])[\s_-]+", "", text.removeprefix("'"))
@@ -262,14 +265,18 @@ def sites_of_test_rows(tables: Sequence[Table], roles: ColumnRoles, split: Split
         return None
     own = identifiers(tables[0], roles.client, {"false": 0, "true": 1}).astype(str).tolist()
     spelled = dict(zip(tables[0].texts(roles.client)[0], own, strict=True))
-    similar = {each.removesuffix(".0").casefold(): name for each, name in spelled.items()}
+
+    def plain(site: str) -> str:
+        return normal_name(site).removesuffix(".0").casefold()
+
+    similar = {plain(each): name for each, name in spelled.items()}
     parts = []
     for table, rows in zip(tables, split.test, strict=True):
         if table.find(roles.client) is None:
             parts.append(np.full(len(rows), "", dtype=object))
             continue
         texts, codes = replace(table, lacking={}).texts(roles.client)  # files without the column have empty cells
-        names = [spelled.get(each, similar.get(each.removesuffix(".0").casefold(), each)) for each in texts]
+        names = [spelled.get(each, similar.get(plain(each), each)) for each in texts]
         parts.append(np.array(names, dtype=object)[codes[rows]])
     return np.concatenate(parts)
 
@@ -302,20 +309,12 @@ def split_findings(
 
 
 def _leaks_in_test_table(tables: Sequence[Table], roles: ColumnRoles, split: Split) -> list[str]:
-    """Return sentences about given test rows that break the settings ``group`` and ``time``, or lack these columns."""
+    """Return sentences about given test rows that break the setting ``time``, or lack its column or the group."""
     lines = []
     lacking = [each for each in (*as_list(roles.group), *as_list(roles.time)) if not _has(tables[-1], each)]
     if lacking:
         lines.append(f"the test rows have no column {listed(lacking)}, so it is not checked against the training rows")
-    if len(tables) == 1:
-        return lines
-    groups = _groups(tables, roles)
-    if len(groups) > 1 and (count := int(np.isin(groups[1], groups[0][split.train]).sum())):
-        lines.append(
-            f"{count:,} of {len(tables[1]):,} test rows have a {listed(as_list(roles.group))} that training rows "
-            "have, too; the given test rows are used as they are, so move these groups to one side"
-        )
-    if roles.time is not None and _has(tables[1], roles.time):
+    if len(tables) > 1 and roles.time is not None and _has(tables[1], roles.time):
         times = _times(tables, roles)
         if count := int((times[len(tables[0]) :] <= times[split.train].max()).sum()):
             lines.append(

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import plain_name, suggest
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.spellings import spellings
 from fedsim.data.findings import Misfit, MisfitError, list_setting
 from fedsim.data.summary import WARNING, listed, shown
 from fedsim.data.tables.numbers import GAPS, as_numbers, is_number, without
@@ -210,6 +211,12 @@ class Table:
         """Replace the different cells of a column, in the order of :meth:`texts`."""
         cells = np.array([each or None for each in texts], dtype=object)[self.texts(name)[1]]
         self.assign(name, cells)
+
+    def unify_spellings(self, name: Any) -> None:
+        """Give the cells of a column that differ only in their Unicode form one spelling."""
+        texts = self.texts(name)[0]
+        if (unified := list(spellings(texts).values())) != texts:
+            self.respell(name, unified)
 
     def assign(self, name: Any, cells: NDArray[Any]) -> None:
         """Replace a column. The data frame that the table was made of is not changed."""

@@ -173,6 +173,7 @@ def _are_truths(texts: Sequence[str]) -> bool:
 
 def check_classes(table: Table, name: Any, roles: ColumnRoles, has_test: bool) -> None:
     """Reject labels that are measurements or names, and warn of labels that are probably mistakes."""
+    table.unify_spellings(name)
     texts, codes = table.texts(name)
     is_chosen = name in [table.find(each) for each in as_list(roles.categories)]
     counts, numeric = np.bincount(codes), is_number(pa.array(texts, pa.large_string()))
@@ -185,8 +186,6 @@ def check_classes(table: Table, name: Any, roles: ColumnRoles, has_test: bool) -
         )
     if numeric.all() and len(texts) >= min(MANY_CLASSES, max(50, len(table) / 5)) and not is_chosen:
         table.warn(f"column {shown(name)} has {len(texts):,} different numbers, each of which is a class; {REGRESSION}")
-    if not _are_truths(texts):
-        warn_of_spellings(table, name, texts, "classes")
     if not is_chosen:
         _warn_of_strays(table, name, counts, numeric)
 

@@ -1,12 +1,13 @@
-"""Warns of settings by client if the clients of a run have other numbers than in the data."""
+"""Checks the settings by client if the clients of a run have other numbers than in the data."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from fedsim.communication.attacks import Attack
-from fedsim.core.errors import warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.encoding import IN_ORDER
+from fedsim.data.summary import listed
 from fedsim.devices import System
 from fedsim.devices.availability import Bernoulli, Cyclic, Markov
 from fedsim.devices.edges import EdgeFile
@@ -19,22 +20,23 @@ from fedsim.strategy import Strategy
 
 
 def check_client_numbers(problem: Problem, system: System, strategy: Strategy, attack: Attack) -> None:
-    """Warn of each list by client, and each list of ids, that does not reach the clients that the user may mean."""
-    numbers = _other_numbers(problem)
-    if not numbers or not isinstance(problem, LabelledProblem) or not problem.encoding or not (sites := problem.sites):
+    """Reject lists by client that reach other sites with each seed, and warn of ids that are not those of the data."""
+    if not isinstance(problem, LabelledProblem) or not problem.encoding or IN_ORDER not in problem.encoding.inputs:
         return
-    in_data = len(sites.names) - len(sites.held_out)
-    keys = [*_ids(strategy, attack), *_lists(problem, system, strategy)]
-    if in_data > problem.clients:
-        cause = f"{problem.clients} of the {in_data} clients in the data are drawn for each seed"
-        remedy = f"number them from 0 in the data, and let all take part (clients={in_data})"
-    elif IN_ORDER in problem.encoding.inputs:  # entry i of a list goes to the i-th smallest number
-        keys = list(_ids(strategy, attack))
-        cause, remedy = f"the clients {numbers[0]} to {numbers[-1]} of the data get numbers from 0", "count from 0"
-    else:
-        cause, remedy = "the clients of the data get random numbers for each seed", "number them from 0 in your data"
-    for key in keys:
-        warn_once(f"{key}: goes by the clients' numbers in the run, but {cause}; to reach certain clients, {remedy}")
+    assert problem.sites is not None
+    in_data = len(problem.sites.names) - len(problem.sites.held_out)
+    if in_data > problem.clients and getattr(problem.partition, "seed", None) is None:
+        if keys := list(_lists(problem, system, strategy, attack)):
+            raise ConfigError(
+                f"{keys[0]}: goes by the clients' numbers, but {problem.clients} of the {in_data} clients in the data "
+                f"are drawn for each seed; let all take part (clients={in_data}), or fix the draw by partition.seed=0"
+            )
+    elif (numbers := _other_numbers(problem)) and None not in numbers:
+        for key in _ids(strategy, attack):
+            warn_once(
+                f"{key}: goes by the clients' numbers in the run, but the clients {listed(numbers)} of the data get "
+                "numbers from 0; to reach certain clients, count from 0"
+            )
 
 
 def check_file_numbers(problem: Problem) -> None:
@@ -44,6 +46,11 @@ def check_file_numbers(problem: Problem) -> None:
             "checkpoint.own_models: files have the clients' numbers in the run, which differ from those in the data; "
             "see natural_client in clients.parquet"
         )
+
+
+def keeps_drawn_numbers(problem: Problem) -> bool:
+    """Return whether a resumed run has named clients with random numbers, which a new run would sort."""
+    return isinstance(problem, LabelledProblem) and not problem._sorts_names and None in _other_numbers(problem)
 
 
 def _other_numbers(problem: Problem) -> list[int | None]:
@@ -63,8 +70,10 @@ def _ids(strategy: Strategy, attack: Attack) -> Iterator[str]:
         yield "topology.path" if isinstance(topology, EdgeFile) else "topology"
 
 
-def _lists(problem: Problem, system: System, strategy: Strategy) -> Iterator[str]:
-    """Yield the settings that have an entry for each client."""
+def _lists(problem: Problem, system: System, strategy: Strategy, attack: Attack) -> Iterator[str]:
+    """Yield the settings that have an entry for each client, or list some."""
+    if attack.clients:
+        yield "attack.clients"
     yield from sorted(strategy.settings_listed_by_client())
     if isinstance(system.availability, Bernoulli) and isinstance(system.availability.p, list):
         yield "availability.p"

@@ -6,12 +6,13 @@ import functools
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.errors import ConfigError
+from fedsim.core.spellings import check_named_sites, in_order
 from fedsim.data.partitions import PartitionFile
-from fedsim.data.summary import listed, shown
+from fedsim.data.summary import shown
 from fedsim.devices import System
 from fedsim.devices.edges import EdgeFile
-from fedsim.devices.graphs import Graph, in_order
+from fedsim.devices.graphs import Graph
 from fedsim.devices.names import plain_id, positions_of
 from fedsim.devices.trace_files import load_trace
 from fedsim.devices.traces import _Matching
@@ -31,12 +32,20 @@ class _File(NamedTuple):
         return isinstance(self.part, _Matching)
 
     @property
-    def needs_names(self) -> bool:
-        return self.is_table and self.part.match == "name"
+    def is_sample(self) -> bool:
+        """Whether clients draw random rows, unless the table names them."""
+        return self.is_table and self.part._rule is None
+
+    @property
+    def written(self) -> Sequence[str]:
+        """The names as they are spelled in the file."""
+        if isinstance(self.part, EdgeFile) and self.part._loaded_graph is None:
+            return self.part._cells()
+        return self.names
 
 
 def name_clients(problem: Problem, system: System, strategy: Strategy, clients: int) -> None:
-    """Pass the names of the clients to the parts whose files may use them."""
+    """Pass the names of the clients to the parts whose files use them."""
 
     @functools.cache
     def names() -> tuple[str, ...] | None:
@@ -44,25 +53,29 @@ def name_clients(problem: Problem, system: System, strategy: Strategy, clients: 
         return None if found is None else tuple(map(str, found.tolist()))
 
     models, topology = (system.compute, system.network, system.availability), getattr(strategy, "topology", None)
+    tables = [each for each in models if isinstance(each, _Matching)]
+    stated = {each.sha256: each.match for each in tables if each.match is not None}
+    for table in tables:
+        table._match_of_table = stated.get(table.sha256)
     for part in (*models, topology):
         if use := getattr(part, "use_client_names", None):
             use(names)
     files = list(_files(getattr(problem, "partition", None), topology, system, clients))
-    if len(files) > 1 and names() is None:
-        ordered: list[_File] = []
+    if files and (in_data := names()) is not None:
+        sites = getattr(getattr(problem, "sites", None), "names", in_data)  # also those that this seed has not drawn
         for file in files:
-            if order := _match(file, ordered, clients):
-                ordered.append(file._replace(names=order))
-    matches = {(each.sha256, each.match) for each in models if hasattr(each, "match") and hasattr(each, "sha256")}
-    if any(match and (sha256, False) in matches for sha256, match in matches):
-        warn_once(
-            "match: is set for only some of compute, network and availability that read the same table, so a client "
-            "gets values of different devices; set it for all of them"
-        )
+            check_named_sites(file.where, file.written, sites)
+            if file.is_sample and not _refers_to(file, in_data, sites):
+                file.part.use_client_names(lambda: None)
+        return
+    ordered: list[_File] = []
+    for file in sorted(files, key=lambda each: each.is_sample):
+        if order := _match(file, ordered, clients):
+            ordered.append(file._replace(names=order))
 
 
 def _files(partition: Any, topology: Any, system: System, clients: int) -> Iterator[_File]:
-    """Yield the files that have an entry for each client. The first with a set of names decides their order."""
+    """Yield the files that may have an entry for each client. The first with a set of names decides their order."""
     if isinstance(partition, PartitionFile):
         yield _File(f"partition.path={partition.path}", partition, partition._client_names_in_file())
     graph = topology._loaded_graph if isinstance(topology, EdgeFile) else topology
@@ -71,59 +84,36 @@ def _files(partition: Any, topology: Any, system: System, clients: int) -> Itera
     elif isinstance(topology, EdgeFile):
         yield _File(f"topology.path={topology.path}", topology, topology._node_names_for(clients))
     for group in "compute", "network", "availability":
-        if isinstance(model := getattr(system, group), _Matching) and model.match in (True, "name"):
+        if isinstance(model := getattr(system, group), _Matching) and model._rule in (None, True, "name"):
             yield _File(f"{group}.path={model.path}", model, tuple(load_trace(model.path).names or ()))
 
 
 def _match(file: _File, earlier: Sequence[_File], clients: int) -> tuple[str, ...]:
-    """Give a part the names of an earlier file if it has them, too. Return what it calls each client, if anything."""
-    if (other := _with_same_names(file, earlier, clients)) is not None:
-        file.part.use_client_names(functools.partial(tuple, other.names))
-        return other.names
-    order = tuple(map(str, range(clients))) if file.needs_names else file.names[:clients]
-    if earlier:
-        first = next((each for each in earlier if not _are_numbers(each.names)), earlier[0])
-        _match_by_position(file, first, order, clients)
-    return order if len(order) == clients and _are_unique(file.names) else ()
-
-
-def _with_same_names(file: _File, earlier: Sequence[_File], clients: int) -> _File | None:
-    """Return the first of the earlier files whose names a file has, too."""
+    """Give a part the names of an earlier file if it uses them, too. Return what it calls each client, if anything."""
     for other in earlier:
-        # A table may have further rows. If it numbers them, it has any small numbers only by chance.
-        may_have_more = file.is_table and _are_unique(file.names) and not _are_numbers(other.names)
-        if _has_all(file.names, other.names) and (len(file.names) == clients or file.needs_names or may_have_more):
-            return other
-    return None
+        if not file.is_table and len(file.names) != clients:
+            raise ConfigError(
+                f"{file.where}: has {len(file.names)} peers, but {other.where} has {clients} clients"
+                f"{_lacking(file, other)}; give both files the same clients"
+            )
+        check_named_sites(file.where, file.written, other.names)
+        if _refers_to(file, other.names, other.names):  # the part rejects a name that it lacks
+            file.part.use_client_names(functools.partial(tuple, other.names))
+            return other.names
+    order, numbers = file.names[:clients], tuple(map(str, range(clients)))
+    if file.is_table and _refers_to(file, numbers, ()):
+        order = numbers
+    elif earlier and file.is_table and file.part._rule == "name":
+        file.part.use_client_names(lambda: earlier[0].names)  # so that its error has the name that it lacks
+    if file.is_sample or len(set(order)) < clients:
+        return ()
+    return order
 
 
-def _match_by_position(file: _File, first: _File, order: tuple[str, ...], clients: int) -> None:
-    """Reject or warn of a file that lacks the names of ``first``, and calls the clients as in ``order``."""
-    if not file.is_table and len(file.names) != clients:
-        raise ConfigError(
-            f"{file.where}: has {len(file.names)} peers, but {first.where} has {clients} clients"
-            f"{_lacking(file, first)}; give both files the same clients"
-        )
-    if file.needs_names and not _has_all(file.names, order):
-        file.part.use_client_names(lambda: first.names)  # so that its error has the name that it lacks
-    elif not (_are_numbers(first.names) and _are_numbers(order)):
-        warn_once(
-            f"{file.where}: is matched to {first.where} by position{_lacking(file, first)}, so the clients "
-            f"{listed(first.names, 3)} get {listed(order, 3) or 'the rows in their order'}; to match by name, give "
-            "both files the same names"
-        )
-
-
-def _has_all(names: Sequence[str], wanted: Sequence[str]) -> bool:
-    return len(set(positions_of(wanted, names)) - {-1}) == len(wanted)
-
-
-def _are_unique(names: Sequence[str]) -> bool:
-    return len(set(names)) == len(names)
-
-
-def _are_numbers(names: Sequence[str]) -> bool:
-    return all(plain_id(each).isdecimal() for each in names)
+def _refers_to(file: _File, clients: Sequence[str], sites: Sequence[str]) -> bool:
+    """Return whether a file has the names of all ``clients``, or a name of ``sites`` that is no number."""
+    words = [each for each in sites if not plain_id(each).isdecimal()]
+    return -1 not in positions_of(clients, file.names) or max(positions_of(words, file.names), default=-1) >= 0
 
 
 def _lacking(file: _File, other: _File) -> str:
