@@ -36,13 +36,13 @@ from fedsim.data.text_tasks import number_tags, task_examples, task_of
 
 def text_dataset(
     tables: Sequence[Table], text: Any, roles: ColumnRoles, targets: str, name: str, encoding: Encoding | None = None,
-    task: str = "", further: Mapping[str, Any] | None = None,
+    task: str = "", further: Mapping[str, Any] | None = None, names: Any = None,
 ) -> Dataset:  # fmt: skip
     """Return the texts in the rows for training, and in those for testing if there are any.
 
     Arguments are those of :class:`~fedsim.data.files.TableFile` and its ``load``. For sequences, ``task`` is
     ``answers``, ``chat`` or ``tags``; empty for the one that the columns show. ``further`` has the columns
-    ``system``, ``history``, ``tools`` and ``sentence``, if they are given.
+    ``system``, ``history``, ``tools`` and ``sentence``, if they are given. ``names`` lists the classes.
 
     Raises:
         ConfigError: if a column does not exist, or has missing values.
@@ -57,9 +57,10 @@ def text_dataset(
     coding = read_survival(tables, labels, roles, encoding) if targets == "survival" else {}
 
     parts = [_examples(each, texts, labels, roles, targets, task, each is train, chats) for each in tables]
-    names = _tag_names(train, labels[0], parts, encoding) if task == "tags" else None
+    if task == "tags":
+        names = _tag_names(train, labels[0], parts, encoding)
     has_classes = is_column_of_classes(train, labels, targets)
-    if has_classes and encoding is None:
+    if has_classes and encoding is None and names is None:
         check_classes(train, labels[0], roles, has_test=len(tables) > 1)
     clients = _clients(train, roles.client)
     _note_left_out(train, [*labels, *texts, *as_list(roles.client), *chain(*map(as_list, further.values()))], task)
@@ -70,8 +71,8 @@ def text_dataset(
         lazy: Any = data.train_x, data.test_x
         split = Split(lazy[0].rows, [lazy[1].rows])
     else:
-        # A class may have no training row, if it only occurs late or at a site that is held out.
-        if has_classes and len(tables) == 1:
+        # A class may have no training row, if it only occurs late, at a held-out site or in tested groups.
+        if has_classes and names is None and len(split.train) < len(train):
             names = _class_names(name, parts[0])
         clients = None if clients is None else clients[split.train]
         data = _dataset(_split_examples(parts, split), text, labels, clients, targets, name, names)

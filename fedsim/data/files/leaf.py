@@ -48,6 +48,7 @@ class Leaf(ImageSource):
         shape: shape of one example, such as ``[28, 28]``, if examples are flat rows of pixels; None keeps the rows.
         scaling: ``images`` standardises images, ``features`` each feature, ``all`` all values together, ``none``
             nothing: see :meth:`fedsim.Dataset.from_arrays`.
+        classes: all classes, in their order; None for the sorted labels, which must differ in more than letter case.
 
     Raises:
         ConfigError: if there is no such folder; from :meth:`load` if its files do not have LEAF's format.
@@ -65,6 +66,7 @@ class Leaf(ImageSource):
         augment: list[str] | str | None = None,
         mean: list[float] | float | None = None,
         std: list[float] | float | None = None,
+        classes: list[str | int] | None = None,
     ) -> None:
         super().__init__(augment, mean, std)
         self.path = _leaf_folder(path)
@@ -74,7 +76,7 @@ class Leaf(ImageSource):
         self.size = check_size(size)
         if size is not None and images is None:
             raise ConfigError(f"size={size}: is for images; give their folder, images")
-        self.shape = without_omegaconf(shape)
+        self.shape, self.classes = without_omegaconf((shape, classes))
         self.scaling = check_choice("scaling", scaling, SCALINGS)
 
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
@@ -119,6 +121,7 @@ class Leaf(ImageSource):
             scaling=self.scaling,
             name=name,
             label_names=label_names,
+            classes=self.classes,
             encoding=encoding,
         ).described(*notes, **inputs)
 

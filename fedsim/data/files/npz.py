@@ -51,6 +51,7 @@ class NpzFile(ImageSource):
         scaling: ``images`` standardises images, ``features`` each feature, ``all`` all values together, ``none``
             nothing: see :meth:`fedsim.Dataset.from_arrays`.
         shape: shape of one example, such as ``[28, 28]``, if the file has flat rows of pixels; None keeps the rows.
+        classes: all classes, in their order; None for the sorted labels, which must differ in more than letter case.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file does not contain these arrays.
@@ -59,7 +60,7 @@ class NpzFile(ImageSource):
     def __init__(
         self, path: str | None = None, scaling: str = "images", shape: list[int] | None = None,
         augment: list[str] | str | None = None, mean: list[float] | float | None = None,
-        std: list[float] | float | None = None,
+        std: list[float] | float | None = None, classes: list[str | int] | None = None,
     ) -> None:  # fmt: skip
         super().__init__(augment, mean, std)
         if path is None:
@@ -68,7 +69,7 @@ class NpzFile(ImageSource):
         if not (Path(self.path).is_file() or Path(self.path).is_dir()):
             raise ConfigError(f"path={self.path}: no such file")
         self.scaling = check_choice("scaling", scaling, SCALINGS)
-        self.shape = without_omegaconf(shape)
+        self.shape, self.classes = without_omegaconf((shape, classes))
 
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
         """Read the examples. The arguments are those of :meth:`fedsim.Dataset.from_arrays`."""
@@ -78,14 +79,14 @@ class NpzFile(ImageSource):
             folder = ClientFolder(Path(self.path))
             arrays, labels, notes = folder.read(_examples_in), "y", folder.notes
             tested = arrays.pop("client_test", None)
-            if targets == "classes" and encoding is None:
+            if targets == "classes" and encoding is None and self.classes is None:
                 options["label_names"] = folder.classes(arrays)
         else:
             with opened_arrays(Path(self.path)) as archive:
                 names, notes = _chosen(where, archive.files)
                 arrays = read_arrays(archive, {key: names[key] for key in names if key != "client_test"}, where)
                 tested, labels = _test_clients(archive, names, len(arrays.get("y_test", ()))), names["y_train"]
-        options["clients"] = arrays.pop("client_train", None)
+        options |= {"clients": arrays.pop("client_train", None), "classes": self.classes}
         if (y := arrays["y_train"]).ndim == 2 and targets == "classes" and _has_several_labels(y):
             raise ConfigError(
                 f"{where}: an example has any number of {y.shape[1]} labels in {labels}; add problem.targets=multilabel"
