@@ -57,6 +57,8 @@ def experiment_settings(run: Run, calibration: Calibration, table: Path) -> tupl
     for key in ("cohort", "rounds", "time_limit", "updates", "bytes", "seed"):
         if type(value := run.setting(key)) in (int, float) or (key == "rounds" and value is None):
             settings[key] = value
+    if settings.get("partition") == "natural":  # each measured device must keep its client
+        settings.setdefault("partition.seed", settings.get("seed", 0))
     settings |= {"compute": "trace", "compute.path": str(table), "compute.match": "position"}
     settings["compute.jitter"] = round(calibration.jitter, 3)
     settings["network"] = "none"

@@ -3,6 +3,9 @@
 BEGUN_BY = "begun_by"
 """Key of a manifest: the release that began a run, if another one has continued it."""
 
+DRAWN_NUMBERS = "draws_numbers_of_named_clients"
+"""Key of a manifest: True if ``partition=natural`` gives named clients random numbers, even if all take part."""
+
 UNSOUND = "no_continuation"
 """Key of a manifest: why a stopped run cannot go on, although its checkpoint has its model."""
 

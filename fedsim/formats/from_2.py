@@ -10,8 +10,9 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fedsim.core.checks import plain_name, two_spellings
 from fedsim.core.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
-from fedsim.core.release_keys import BEGUN_BY, SCRIPTS, UNSOUND
+from fedsim.core.release_keys import BEGUN_BY, DRAWN_NUMBERS, SCRIPTS, UNSOUND
 from fedsim.formats.attributes_of_2 import has_attributes, record_from_attributes, section_in
 from fedsim.formats.hash_of_2 import hashes_of_2
 from fedsim.formats.renamed import with_todays_names
@@ -28,6 +29,8 @@ OLD_DEFAULTS: list[tuple[str, str, Any]] = [
     ("", "costs", {"_target_": "fedsim.devices.costs.Costs"}),
     ("", "edges", {"_target_": "fedsim.devices.edge_servers.Edges", "count": None, "by": "random", "bandwidth": 100.0,
                    "latency": 0.05}),
+    *((f"fedsim.devices.traces.Trace{kind}", "match", False)
+      for kind in ("Compute", "Network", "Availability", "Bernoulli")),
 ]  # fmt: skip
 """The values that runs get for the settings that they lack. Any other missing setting has today's default."""
 
@@ -106,6 +109,8 @@ def _add_entries(config: Values, manifest: Values) -> None:
     if first := re.search(r"'fedsim (\S+) -> ", str(manifest.get("changed_on_resume"))):
         manifest[BEGUN_BY] = first[1]
     began = release_of(manifest.get(BEGUN_BY, manifest.get("fedsim")))
+    manifest[DRAWN_NUMBERS] = True
+    _list_classes(config, manifest)
     if reason := _why_unsound(config, began):
         manifest[UNSOUND] = reason
     if inherited := section_in(manifest, "initial_privacy"):
@@ -120,6 +125,15 @@ def _add_entries(config: Values, manifest: Values) -> None:
         manifest["files"] = _read_files(config, manifest)
     if began < (0, 13) and not manifest.get("own_code"):  # included methods have read the limit without need
         manifest["read_round_limit"] = False
+
+
+def _list_classes(config: Values, manifest: Values) -> None:
+    """Add ``data.classes`` if two classes differ only in case, which needed no setting."""
+    names = manifest.get("label_names")
+    if isinstance(names, list) and two_spellings(map(str, names), plain_name):
+        for section in _sections([config, manifest.get("settings"), manifest.get("about_settings")]):
+            if section["_target_"] in [f"fedsim.data.files.{each}" for each in ("TableFile", "ImageFolder", "NpzFile")]:
+                section.setdefault("classes", list(names))
 
 
 def _why_unsound(config: Values, began: tuple[int, ...]) -> str:

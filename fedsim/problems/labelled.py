@@ -14,6 +14,7 @@ from typing_extensions import override
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import is_fedsim
 from fedsim.core.randomness import Randomness
+from fedsim.core.spellings import in_order
 from fedsim.data.dataset import Dataset, examples_sha256
 from fedsim.data.encoding import IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
@@ -67,6 +68,8 @@ class LabelledProblem(Problem):
     _given_encoding: Encoding | None = None
     _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
+    _sorts_names = True
+    """False in a resumed run whose named clients have got random numbers, which it must keep."""
     _natural_clients: NDArray[Any] | None = None
     _absent_clients: tuple[int, ...] | None = None
     _sites: Sites | None = None
@@ -274,14 +277,16 @@ class LabelledProblem(Problem):
         return spread
 
     def _client_numbers(self, data: Dataset) -> dict[int, int] | None:
-        """Return :attr:`LabelTable.numbers`. Those of fedsim's own data sets mean nothing to the user."""
-        is_users = isinstance(self.data, USERS_DATA) or not is_fedsim(type(self.data).__module__)
-        if data.train_ids is None or not is_users:
+        """Return :attr:`LabelTable.numbers`. The numbers in fedsim's own data sets mean nothing to the user."""
+        if data.train_ids is None:
             return None
-        names, ids = data.client_names, np.unique(data.train_ids.numpy()).tolist()
-        numbers = [client_number(each if names is None else names[each]) for each in ids]
-        found = {each: number for each, number in zip(ids, numbers, strict=True) if number is not None}
-        return found if len(set(found.values())) == len(ids) else None
+        ids = np.unique(data.train_ids.numpy()).tolist()
+        names = {str(each if data.client_names is None else data.client_names[each]): each for each in ids}
+        numbers = {each: number for name, each in names.items() if (number := client_number(name)) is not None}
+        if len(set(numbers.values())) == len(ids):
+            is_users = isinstance(self.data, USERS_DATA) or not is_fedsim(type(self.data).__module__)
+            return numbers if is_users else None
+        return {names[each]: rank for rank, each in enumerate(in_order(names))} if self._sorts_names else None
 
     @override
     def data_sha256(self) -> str:

@@ -178,7 +178,7 @@ class Strategy(Overridable, Recorded):
     def settings_listed_by_client(self) -> set[str]:
         """Return the keys of the settings that are lists with an entry for each client, such as ``local.steps``.
 
-        The run warns about them if it numbers the clients differently from the data.
+        The run rejects them if it draws other natural clients for each seed.
         """
         names, rules = ("lr", "epochs", "steps"), self.jobs.values()
         return {f"local.{name}" for name in names for rule in rules if isinstance(getattr(rule, name), list)}

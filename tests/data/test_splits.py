@@ -113,10 +113,13 @@ def test_given_test_rows_are_checked_and_not_split_again() -> None:
     frame = visits(2)
     train, test = frame[:400], frame[400:]
     data = Dataset.from_frame(train, test=test, features=["x"], group="patient", time="date")
-    assert rows(data.train_x) == train["x"].tolist()
+    kept = train[~train["patient"].isin(test["patient"])]
+    assert rows(data.train_x) == kept["x"].tolist()
     assert rows(data.test_x) == test["x"].tolist()
-    counts = test["patient"].isin(train["patient"]).sum(), (test["date"] <= train["date"].max()).sum()
-    assert [line.split()[0] for line in data.findings.lines] == [str(each) for each in counts]
+    assert f"left out: {400 - len(kept)} training rows with a patient that test rows have" in data.notes
+    assert [line.split()[0] for line in data.findings.lines] == [str((test["date"] <= kept["date"].max()).sum())]
+    with pytest.raises(ConfigError, match="all training rows have a patient that test rows have"):
+        Dataset.from_frame(train, test=frame, features=["x"], group="patient")
 
 
 @pytest.mark.parametrize(
@@ -143,12 +146,59 @@ def test_the_test_file_of_a_site_stays_its_own(tmp_path: Path, train: str, test:
         assert set(frame["site"][rows(problem.examples(client)[0])]) == {names[sites.of_client[client]]}
 
 
-def test_a_test_file_without_a_twin_is_trained_on_with_a_warning(tmp_path: Path) -> None:
-    for name in ("north", "contest", "south_test"):
-        visits(len(name), 40)[["x", "label"]].to_csv(tmp_path / f"{name}.csv", index=False)
-    data = TableFile(str(tmp_path), client="file").load()
-    assert len(data.client_names) == 3
-    assert [each.split()[1] for each in data.notes if each.startswith("warning")] == ["south_test.csv"]
+def folder_of(folder: Path, names: str) -> TableFile:
+    """Write files whose feature is their position among the names."""
+    for at, name in enumerate(names.split()):
+        (path := folder / name).parent.mkdir(exist_ok=True)
+        frame = pd.DataFrame({"x": at, "label": [0, 1] * 5})
+        if name.endswith(".parquet"):
+            frame.to_parquet(path)
+        elif name.endswith(".jsonl"):
+            frame.to_json(path, orient="records", lines=True)
+        else:
+            frame.to_csv(path, index=False)
+    return TableFile(str(folder), client="file", scaling="none")
+
+
+@pytest.mark.parametrize(
+    ("names", "trained", "tested"),
+    [
+        ("north.csv south.csv test.csv", {0, 1}, {2}),
+        ("north.csv contest.csv TestSet.parquet", {0, 1}, {2}),
+        ("north.csv valencia.csv test.jsonl", {0, 1}, {2}),
+        ("north.csv south.csv north_test.csv test.csv", {0, 1}, {2, 3}),
+        ("north/rows.csv south/rows.parquet test.csv", {0, 1}, {2}),
+        ("north.csv trainor.csv testville.csv", {0, 1, 2}, {0, 1, 2}),
+        ("train1.csv trainNorth.csv val.csv testa.csv", {0, 1}, {3}),
+        ("train_val.csv test.csv", {0}, {1}),
+    ],
+)
+def test_names_tell_test_files_from_sites(tmp_path: Path, names: str, trained: set[int], tested: set[int]) -> None:
+    data = folder_of(tmp_path, names).load()
+    assert (set(rows(data.train_x)), set(rows(data.test_x))) == (trained, tested)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "north.csv south_test.csv",
+        "north.csv north_val.csv",
+        "north.csv NorthValidation.csv",
+        "north.csv test.csv valid.csv",
+        "north.csv val/north.csv",
+        "train/north.csv train/north_test.csv",
+        "train.csv final_test.csv",
+    ],
+)
+def test_a_test_or_validation_file_without_a_place_is_rejected(tmp_path: Path, names: str) -> None:
+    with pytest.raises(ConfigError, match=f": {names.split()[-1]}: named for testing or validation"):
+        folder_of(tmp_path, names).load()
+
+
+@pytest.mark.parametrize("names", ["North.parquet north.csv", "a.csv a.csv.gz", "train.csv test.csv test.parquet"])
+def test_one_table_in_two_formats_is_rejected(tmp_path: Path, names: str) -> None:
+    with pytest.raises(ConfigError, match=" and ".join(names.split()[-2:]) + " seem to be one table in two formats"):
+        folder_of(tmp_path, names).load()
 
 
 def dated(form: str, step: str) -> pd.DataFrame:

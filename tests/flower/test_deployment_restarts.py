@@ -15,8 +15,10 @@ from support.grids import IMAGES, deployed, grid_of, killed
 from fedsim.cli.main import main
 from fedsim.communication.privacy import epsilon
 from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.core.release_keys import DRAWN_NUMBERS
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.messages import TRAIN, DeploymentConfig
+from fedsim.runs.loading import IDENTITY_FILE
 
 SPEEDS = (0.1, 0.1, 0.1)
 RARELY = ("checkpoint.seconds=3600", "local.steps=2")
@@ -59,6 +61,22 @@ def test_two_kills_leave_the_model_and_the_records_of_the_simulation(tmp_path, d
     assert run.metrics["round"].tolist() == expected.metrics["round"].tolist()
     assert "lost its state" not in (tmp_path / "out/run.log").read_text()
     assert not (tmp_path / "out/checkpoint").exists()
+
+
+@pytest.mark.parametrize("names", ["cab", "201"])
+def test_a_run_whose_sites_have_drawn_numbers_gives_up_its_model_if_nodes_would_sort_them(tmp_path, names):
+    rows = [f"{names[row % 3]},{row % 7 / 7},{row % 2}\n" for row in range(60)]
+    (tmp_path / "rows.csv").write_text("site,x,label\n" + "".join(rows))
+    data = "data=table", f"data.path={tmp_path}/rows.csv", "data.client=site", "partition=natural", "model=logistic"
+    grid = grid_of(tmp_path, "problem=classification", *data, *RARELY, "checkpoint.events=1", "rounds=3", speeds=SPEEDS)
+    killed(grid, at_version(2))
+    file = tmp_path / "out" / IDENTITY_FILE
+    file.write_text(json.dumps(json.loads(file.read_text()) | {DRAWN_NUMBERS: True}))
+    if names.isdecimal():
+        assert deployed(grid).clients["natural_client"].tolist() == [0, 1, 2]
+    else:
+        with pytest.raises(ConfigError, match="number the named clients in another order; its model is in"):
+            deployed(grid)
 
 
 def test_nodes_without_a_number_are_the_same_clients_again_and_one_may_stay_away(tmp_path):

@@ -6,9 +6,11 @@ import io
 import os
 import re
 import shutil
+import signal
 import tarfile
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pandas as pd
 import pytest
@@ -16,15 +18,17 @@ import torch
 from safetensors.torch import load_file
 from support.releases import RELEASES as FOLDER
 from support.releases import pack, stored_folders, unpack, unpacked
-from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, simulate
+from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, simulate, stop
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core import FORMAT
 from fedsim.core.config_hash import config_sha256
+from fedsim.core.release_keys import DRAWN_NUMBERS
 from fedsim.formats.from_2 import release_of
 from fedsim.report import make_report
 from fedsim.runs.grouping.groups import as_groups
+from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.provenance.identity import PROCESSOR
 
 RELEASES = sorted(FOLDER.glob("0.*"), key=lambda path: release_of(path.name))
@@ -111,9 +115,23 @@ def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> Non
     assert resumed.totals == pytest.approx(complete.totals)
 
 
+@pytest.mark.parametrize("name", ["private_sites"])
+@pytest.mark.parametrize("release", [FOLDER / "0.13.0"], indirect=True, ids=lambda path: path.name)
+def test_sites_keep_their_numbers_privacy_accounts_and_held_out_rows(release: Path, name: str) -> None:
+    with mock.patch.object(LiveProgress, "__call__", lambda _, sim: sim.round < 5 or stop(sim)):
+        assert main(["resume", f"stopped/{name}", "--allow-changes"]) == 128 + signal.SIGTERM
+    resumed, complete = resume(name), fedsim.load(f"complete/{name}")
+    assert complete.clients["natural_client"].tolist() != list("abcdef")
+    assert complete.clients["epsilon"].nunique() > 1
+    pd.testing.assert_frame_equal(resumed.clients, complete.clients)
+    assert run_again(name, 0).clients["natural_client"].tolist() == list("abcdef")
+
+
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("release", [FOLDER / SAME_BITS], indirect=True, ids=lambda path: path.name)
-def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Path, name: str) -> None:
+def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Path, name: str, monkeypatch) -> None:
+    # That release has drawn the numbers of named sites.
+    monkeypatch.setattr(fedsim.problems.LabelledProblem, "_sorts_names", property(lambda _: False, lambda *_: None))
     run, complete = run_again(name, 0), fedsim.load(f"complete/{name}")
     # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
     assert_ends_as_in_its_release(run, complete, name == "dadao" and "OPENBLAS_CORETYPE" in os.environ)
@@ -213,7 +231,11 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
     for path in complete:
         # A name ends with a hash of all settings, of which a new run may have more.
         (twin,) = Path(f"{name}/stopped", path.parts[2]).glob(f"{path.parent.name.rpartition('_')[0]}_*")
-        assert_ends_as_in_its_release(fedsim.load(twin), fedsim.load(path.parent))
+        run = fedsim.load(twin)
+        if "natural_client" in run.clients and DRAWN_NUMBERS not in run.manifest:  # it is new
+            assert run.clients["natural_client"].is_monotonic_increasing
+        else:
+            assert_ends_as_in_its_release(run, fedsim.load(path.parent))
 
 
 @pytest.mark.parametrize(("release", "name"), releases_with("raised", "raised"), indirect=["release"])

@@ -20,8 +20,10 @@ from fedsim.data.files import ImageFolder, NpzFile, TableFile
 from fedsim.data.files.client_folder import client_files
 from fedsim.data.files.image_paths import labelled_images
 from fedsim.data.files.npz import has_test_arrays
+from fedsim.data.findings import MisfitError
 from fedsim.data.loading import load_and_hash
 from fedsim.data.tables.folders import find_files
+from fedsim.data.tables.settings import as_list
 
 TABLE, IMAGES, ARRAYS = (f"fedsim.data.files.{name}" for name in ("TableFile", "ImageFolder", "NpzFile"))
 
@@ -44,7 +46,16 @@ def read_examples(file: Path, configured: Mapping[str, Any], encoding: Encoding,
     Raises:
         ConfigError: if the examples cannot be read, or do not fit the encoding.
     """
-    source = build({**_source_settings(file, configured, encoding), "path": str(file)}, "data")
+    settings = {**_source_settings(file, configured, encoding), "path": str(file)}
+    source = build(settings, "data")
+    group = [each for each in as_list(configured.get("group")) if each != configured.get("client")]
+    if group and isinstance(source, TableFile) and _has_test_part(file, source):
+        try:
+            grouped = load_and_hash(build(settings | {"group": group}, "data"), encoding.targets, encoding)[0]
+            return replace(grouped, ties=None)
+        except MisfitError as error:
+            if error.misfit.kind != "lacking":  # a site need not have the server's ids
+                raise
     data, _ = load_and_hash(source, encoding.targets, encoding)
     # Readers set a fifth aside for testing, or use the same examples twice if there are too few.
     if _has_test_part(file, source) or len(data.test_y) == len(data.train_y):

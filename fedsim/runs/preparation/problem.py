@@ -9,13 +9,15 @@ from torch import nn
 
 from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
+from fedsim.core.release_keys import DRAWN_NUMBERS
 from fedsim.pool import Pool
-from fedsim.problems import Problem
+from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.held_out import GivenSplit, split_seed
 from fedsim.problems.optimized_copies import try_optimizer
 from fedsim.problems.run_needs import Arithmetic, RunNeeds, take_needs
 from fedsim.problems.supervised import Supervised, gradients_of
+from fedsim.runs.limits import load_continuable
 from fedsim.runs.preparation.convolutions import offer_convolutions
 from fedsim.runs.provenance.initial_tests import split_to_keep
 from fedsim.runs.trained.saved_encoding import prepare_encoded
@@ -47,6 +49,8 @@ def prepare_problem(
     if isinstance(problem, Supervised):
         take_needs(problem, needs_of(strategy))
         vars(problem)["_given_split"] = split or split_to_keep(problem, clients, randomness.seed, initial, resumed)
+    if isinstance(problem, LabelledProblem):
+        problem._sorts_names = not isinstance(resumed, Path) or DRAWN_NUMBERS not in load_continuable(resumed).manifest
     prepare_encoded(problem, clients, randomness, initial, resumed)
     if not isinstance(resumed, Path) and (seed := split_seed(problem)) is not None and split is None:
         warn_once(f"initial={initial}: takes partition.seed={seed} from its run, to hold out the same examples")
