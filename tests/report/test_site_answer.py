@@ -86,7 +86,7 @@ def test_a_model_that_answers_the_majority_is_named(groups) -> None:
     share = visits().groupby("site")["label"].mean()[SITES[2]]
     assert report.sites.frame.set_index("site").loc[SITES[2], "constant"].tolist() == pytest.approx([share] * 2)
     (sentence,) = (each for each in report.verdict if each.startswith("No better than a constant prediction"))
-    assert sentence.endswith(f"Alone at north and {SITES[2]}.")
+    assert sentence.endswith(f"Alone at {SITES[2]}.")
 
 
 def test_a_tiny_site_has_a_possible_interval_and_does_not_hide_the_gain_of_the_others(groups) -> None:

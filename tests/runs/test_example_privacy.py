@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -153,8 +154,9 @@ def test_what_reads_rows_without_noise_is_listed_or_left_out(tmp_path, caplog):
     assert "ranges" not in (run.path / "encoding.json").read_text()
 
 
-def test_sites_inherit_their_own_epsilon_from_a_run_with_another_seed(tmp_path):
-    first = hospitals(tmp_path / "first")
+def test_sites_inherit_their_own_epsilon_from_a_run_with_another_order(tmp_path):
+    with mock.patch("fedsim.problems.labelled.in_order", lambda names: sorted(names, reverse=True)):
+        first = hospitals(tmp_path / "first")
     second = hospitals(None, seed=1, initial=first.path / "model.safetensors")
     assert list(first.clients["natural_client"]) != list(second.clients["natural_client"])
     rates = first.clients.set_index("natural_client")["sampling_rate"]
