@@ -12,7 +12,7 @@ from typing import Any
 
 from fedsim.core.arguments import settings_of
 from fedsim.core.errors import ConfigError
-from fedsim.core.release_keys import UNSOUND
+from fedsim.core.release_keys import DRAWN_NUMBERS, UNSOUND
 from fedsim.data.tables.settings import as_list
 from fedsim.problems.held_out import BY_EXAMPLE, SPLIT_SEED, GivenSplit
 from fedsim.problems.supervised import Supervised
@@ -94,7 +94,17 @@ def _why_trained(sim: Simulation, run: Run, earlier: Run) -> str:
         return reason
     if not of_clients:
         return ""
-    return _at_sites(run, earlier) if is_at_sites else _at_clients(run, earlier)
+    if is_at_sites:
+        return _at_sites(run, earlier)
+    return _at_clients(run, earlier) or _of_numbers(sim, earlier)
+
+
+def _of_numbers(sim: Simulation, earlier: Run) -> str:
+    """Return a reason if the sites had other numbers, by which their held-out rows are drawn."""
+    if DRAWN_NUMBERS not in earlier.manifest:
+        return ""
+    now, before = (list(each.get("natural_client", ())) for each in (sim.problem.client_table(), earlier.clients))
+    return "" if now == before else f"its sites had other numbers; {_TEST_FILE}, and set problem.client_test=0"
 
 
 def _of_test_set(run: Run, earlier: Run, is_drawn: bool) -> str:
