@@ -31,7 +31,7 @@ from fedsim.core.process import interruptible
 from fedsim.core.repeats import run_warnings
 from fedsim.core.shell import quoted
 from fedsim.core.terminal import print_wrapped
-from fedsim.flower.checks.deployable import check_deployable, check_settings, is_pool_of_nodes
+from fedsim.flower.checks.deployable import check_deployable, check_public_fit, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
 from fedsim.flower.launch.app_files import LISTED, PROJECT, app_files, listing, read_project, write_app
@@ -93,7 +93,7 @@ def main(options: argparse.Namespace) -> int:
     if "strategy=flower" in overrides:
         raise ConfigError("strategy=flower: simulates a Flower app; to deploy the app itself, use Flower: flwr run DIR")
     require_supported()
-    read_project(options.app)
+    app_settings = read_project(options.app)["tool"]["flwr"]["app"]["config"]
     _check_flags(options)
     federation = _federation_of(options)
 
@@ -103,7 +103,8 @@ def main(options: argparse.Namespace) -> int:
             warn_of_repeated_keys([each for each in options.overrides if each.startswith(SETTING_PREFIX)])
             config, choices = _composed(run, overrides, federation)
         _check_clients(config, federation)
-        assembly = _checked_assembly(config, choices)
+        loader = app_settings.get(LOADER_KEY) if options.loader is None else options.loader
+        assembly = _checked_assembly(config, choices, bool(loader or deployment_settings(options.overrides).node_data))
         reply_bytes = largest_reply(assembly.strategy.jobs, assembly.problem.layout)
 
     out = assembly.out or Path("runs") / datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
@@ -216,15 +217,17 @@ def _importing_from(app: Path | None) -> Iterator[None]:
             sys.path.remove(each)
 
 
-def _checked_assembly(config: Mapping[str, Any], choices: Mapping[str, str]) -> Assembly:
+def _checked_assembly(config: Mapping[str, Any], choices: Mapping[str, str], nodes_have_data: bool) -> Assembly:
     """Build the parts of a run and load its data, to find errors before any process starts."""
     assembly = Assembly(config, choices, has_nodes=True)
     assembly.check_out()
     if not is_pool_of_nodes(config["pool"]):
         raise ConfigError(f"pool={choices.get('pool')}: a deployment trains at its nodes; leave out pool")
-    assembly.prepare()
+    assembly.prepare(nodes_have_data)
     starting_model(assembly.initial, assembly.problem)  # raises an error if `initial` is wrong
     check_deployable(assembly)
+    if not nodes_have_data:
+        check_public_fit(assembly)
     return assembly
 
 

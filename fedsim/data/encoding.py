@@ -48,6 +48,7 @@ class Encoding:
         class_weights: the weights of ``problem.class_weights=balanced``.
         target_moments: mean and deviation of each number to predict, with ``problem.scale_targets``.
         intervals: the end of each interval of time, with ``problem.loss=discrete_hazard``.
+        fitted_on_test: whether a private run has fitted all this, except the classes, on public test examples.
     """
 
     targets: str = "classes"
@@ -61,11 +62,12 @@ class Encoding:
     class_weights: tuple[float, ...] | None = None
     target_moments: Moments | None = None
     intervals: tuple[float, ...] | None = None
+    fitted_on_test: bool = False
 
     def to_json(self) -> dict[str, Any]:
         """Return the encoding as dictionaries, lists, numbers and texts."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self), default=_plain))
-        optional = ("class_weights", "target_moments", "intervals")
+        optional = ("class_weights", "target_moments", "intervals", "fitted_on_test")
         return {key: each for key, each in plain.items() if each or key not in optional}
 
     @classmethod
@@ -139,6 +141,14 @@ class Encoding:
         if self.white == 1 and ((raw < -ROUNDING) | (raw > 1 + ROUNDING)).any():  # they have kept their scale
             return raw
         return raw.clamp(0, 1) * self.white
+
+    def moments_of(self, x: Tensor) -> Moments:
+        """Return the moments that this scaling gets from other raw examples. A constant has the deviation 1."""
+        if self.scaling == "images":
+            moments = fit_moments(self._pixels(x, "x_test"), "all")
+        else:
+            moments = fit_moments(x, self.scaling)
+        return tuple((mean, deviation or 1.0) for mean, deviation in moments)
 
     def _shaped(self, x: Tensor, where: str) -> Tensor:
         given = tuple(x.shape[1:])

@@ -40,7 +40,7 @@ class ImageSource(Recorded):
         """Create the data set from bytes ``[n, channels, height, width]``; ``more`` are other arguments of it."""
         moments = given_moments(self.mean, self.std, train.shape[1]) or channel_moments(torch.as_tensor(train))
         train_x, test_x = standardised(train, test, moments)
-        more |= {**self._own_fields(), "moments": moments}
+        more |= {**self._own_fields(), "moments": moments, "test_moments": channel_moments(torch.as_tensor(test))}
         return Dataset(train_x, train_y, test_x, test_y, classes, name, **more)
 
     def _from_arrays(self, *arrays: Any, **options: Any) -> Dataset:

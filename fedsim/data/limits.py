@@ -1,8 +1,8 @@
 """Rejects data that cannot fit into memory, before they are read.
 
 The memory is the limit of the machine, the container or ``ulimit``; input beyond that of a Slurm job gets a warning. An
-unpacked parquet file may fill it, and other tables a quarter of it. Rows times inputs take 8 bytes each, or 4 with
-``data.scaling=features``. The readers also allow at most 2,000 JSON keys that at most a tenth of the rows have, Excel's
+unpacked parquet file may fill it, and other tables a quarter of it. Rows times inputs take 4 bytes each, or 8 with
+``data.scaling=none``. The readers also allow at most 2,000 JSON keys that at most a tenth of the rows have, Excel's
 1,048,576 rows of a sheet, and 63 dimensions of LEAF's examples.
 """
 

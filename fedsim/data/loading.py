@@ -11,14 +11,16 @@ import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any
 
 from torch.utils.data import StackDataset
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.dataset import Dataset, Source
+from fedsim.data.dataset import FROM_FRAMES, Dataset, Source
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import is_indexable
+from fedsim.data.fitting import FIT, fitting
 from fedsim.data.hashing import content_sha256
 from fedsim.data.items import Items
 from fedsim.data.target_kinds import target_kind
@@ -109,7 +111,10 @@ def load_and_hash(
         ConfigError: if the source loads an object that :func:`as_source` rejects, or labels of another kind.
     """
     data = source
-    if not isinstance(source, Dataset):
+    if isinstance(source, Dataset) and source.remake and FROM_FRAMES in vars(source) and encoding is None:
+        if (FIT.get().on_public_rows and source.public_tests) or not FIT.get().scales_features:
+            data = source.remake()
+    elif not isinstance(source, Dataset):
         parameters = inspect.signature(source.load).parameters
         options = {key: value for key, value in (("targets", targets), ("encoding", encoding)) if key in parameters}
         data = as_source(source.load(**options), targets)
@@ -129,6 +134,29 @@ LOADER: ContextVar[Callable[[Any, str, Encoding | None], tuple[Dataset, str]]] =
     "loader", default=load_and_hash
 )
 """The function by which problems load their data. A sweep sets one that shares the data among its runs."""
+
+
+def load_for_run(source: Any, targets: str, encoding: Encoding | None) -> list[tuple[Dataset, str]]:
+    """Return the result of :data:`LOADER` for this run, and for one without privacy, by which runs are compared."""
+    fit, load = FIT.get(), LOADER.get()
+    data, sha256 = plain = load(source, targets, encoding)
+    fitted = data.fitted or Encoding()
+    is_public = fit.on_public_rows and bool(data.public_tests)
+    if fitted.fitted_on_test or (is_public and "characters" in fitted.inputs):
+        # Without the encoding of an initial model, the settings may not suffice to read the data.
+        with fitting(fit._replace(on_public_rows=False)), suppress(ConfigError):
+            plain = load(source, targets, None)
+    if is_public and encoding is None and data.pooled_statistics and not fitted.fitted_on_test:
+        if (moments := data.test_moments) is None:  # they cannot be fitted again
+            return [plain, plain]
+        if data.moments is None:
+            data = data.with_encoding(replace(data.encoding, moments=moments))
+        else:
+            data = data.with_moments(moments, pooled=True)
+        sha256 = content_sha256(data)
+    if is_public != fitted.fitted_on_test:
+        data = replace(data, fitted=replace(data.fitted or fitted, fitted_on_test=is_public))
+    return [(data, sha256), plain]
 
 
 def _train_and_test(data: Any) -> list[Any]:

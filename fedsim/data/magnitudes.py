@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.encoding import Encoding
-
-if TYPE_CHECKING:
-    pass
 
 MAXIMUM_RATIO = 100
 """If the largest values of two features differ by more than this factor, a warning is logged, because no learning rate
@@ -34,8 +29,8 @@ def check_exact(where: str, before: Tensor, after: Tensor) -> None:
     if len(changed):
         value, kind = changed[0].item(), str(after.dtype).removeprefix("torch.")
         raise ConfigError(
-            f"{where} holds {value:.17g}, which {kind} cannot hold; scale it down, or take a model of float64 "
-            "parameters, or one that takes whole numbers (an embedding)"
+            f"{where} holds {value:.17g}, which {kind} cannot hold; scale it down, as data.scaling=features does, or "
+            "take a model of float64 parameters, or one that takes whole numbers (an embedding)"
         )
 
 

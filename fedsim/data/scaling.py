@@ -131,6 +131,8 @@ def standardised(train: Tensor | Bytes, test: Tensor | Bytes, moments: Moments |
         for channel, (mean, deviation) in enumerate(moments):
             if part.dtype is torch.uint8:
                 standardise_pixels(x[:, channel], mean, deviation)
+            elif 0 < deviation < abs(mean) / 2**20:  # float32 would round the differences away, as of time stamps
+                x[:, channel] = (part[:, channel].double() - mean) / deviation
             else:
                 x[:, channel].sub_(mean).div_(deviation or 1.0)
         return x

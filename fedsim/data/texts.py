@@ -84,6 +84,7 @@ def text_dataset(
         data,
         findings=split_findings(tables, roles, split, labels, inputs),
         test_is_drawn=roles.draws_test(len(tables) > 1),
+        public_rows=split.public_tests,
     )
     if encoding is not None:
         data = data.with_encoding(encoding)

@@ -34,7 +34,7 @@ def as_read_by_1(data: Any, targets: str) -> Dataset:
     source: Any = as_source(data, targets)
     load = getattr(type(source), "load", None)  # a subclass with its own method reads as it likes
     if load is TableFile.load and source.text is None:
-        options = {"targets": targets, "shape": source.shape, "scaling": source.scaling}
+        options = {"targets": targets, "shape": source.shape, "scaling": source.scaling or "images"}
         frames, roles = earlier_frames(Path(source.path)), ColumnRoles(source.label, source.client, source.features)
         return _from_frames(frames, roles, options | {"name": f"data.path={source.path}"})
     for kind in (_NpzFile, _ImageFolder, _Leaf):

@@ -57,7 +57,7 @@ def saved_from_data(
     else:
         kind = Regression if targets in Regression.allowed_targets else Classification
         loss = "binary" if settings.get("loss") == "binary" else None
-        problem = kind(source, model, partition, targets, loss, validation=0)
+        problem = kind(source, model, partition, targets, loss, validation=0, scale_targets=False)
     problem.check_data(False)
     with at_image_size(model, ()):
         problem.prepare(1, Randomness(_seed(config)))

@@ -30,8 +30,7 @@ from fedsim.plots.theme import magnification
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import Groups, prefer_evaluated
-from fedsim.runs.grouping.run_values import DATA_HASH
-from fedsim.runs.provenance.loaded_data import EXAMPLES
+from fedsim.runs.provenance.loaded_data import EXAMPLES, compared_sha256
 
 PAGE = 6.75
 """Width of the text of a paper with two columns, in inches."""
@@ -188,7 +187,7 @@ def _contents(cases: Sequence[Case], options: CurveOptions, looks: Looks) -> lis
 def data_of(groups: Iterable[Sequence[Run]]) -> frozenset[str]:
     """Return what identifies the data sets of some groups. Only panels with the same data share their y axis."""
     return frozenset(
-        str(run.manifest.get(EXAMPLES) or run.manifest.get(DATA_HASH) or run.setting("problem._target_"))
+        str(run.manifest.get(EXAMPLES) or compared_sha256(run.manifest) or run.setting("problem._target_"))
         for runs in groups
         for run in runs
     )

@@ -90,7 +90,7 @@ class Problem(Overridable, Recorded, ABC):
     """Source of the random numbers of attacks on data. :meth:`prepare` may set it to its argument."""
     pooled_statistics: tuple[str, ...] = ()
     """What :meth:`prepare` has computed from the examples of all clients for training, such as ``"scaling"``. Privacy
-    does not cover it."""
+    does not cover it, so a private deployment is refused unless the nodes have their own data."""
     client_parts: tuple[str, ...] = ()
     """The parts of each client's held-out examples: ``"test"``, ``"validation"``, both or none."""
     data_depends_on_seed: bool = True

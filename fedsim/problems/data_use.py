@@ -62,7 +62,8 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     if encoding is None or "_split" not in vars(problem):  # a subclass has prepared its examples itself
         return DataUse()
     is_scaled = encoding.scaling != "none" and (encoding.scaling != "bytes" or problem.train_x.is_floating_point())
-    is_fitted = "scaling" in problem.pooled_statistics
+    is_own = problem.given_encoding is None and encoding.moments == data.encoding.moments
+    is_fitted = is_own and ("scaling" in data.pooled_statistics or encoding.scaling == "bytes")
     if is_scaled:
         is_default = is_fitted and encoding.scaling in ("images", "bytes")
     else:
@@ -100,6 +101,8 @@ def conversions(problem: Any, data: Dataset) -> list[str]:
     lines = _changed_axes(problem, data)
     if _has_users_arrays(problem) and has_own_model(problem) and data.moments and not data.is_lazy:
         lines.append('inputs: standardised as images; scaling="none" leaves them unchanged')
+    if data.encoding.scaling == "features" and not data.scaling_is_chosen:
+        lines.append(f"inputs: each feature standardised; {_how_not_to_scale(problem.data, data.is_lazy)}")
     return lines
 
 
@@ -153,7 +156,8 @@ def _how_not_to_scale(source: Any, is_lazy: bool) -> str:
 
 def _scaling(encoding: Encoding, is_fitted: bool, remedy: str) -> str:
     text = f"{_SCALED[encoding.scaling]} standardised by "
-    text += "the training examples' mean and deviation" if is_fitted else "the given mean and deviation"
+    examples = "test" if encoding.fitted_on_test else "training"
+    text += f"the {examples} examples' mean and deviation" if is_fitted else "the given mean and deviation"
     if encoding.scaling != "features":
         means, deviations = (
             listed((f"{each:.3g}" for each in part), 4) for part in np.transpose(encoding.moments or ())

@@ -24,7 +24,7 @@ from fedsim.data.given import FORMS
 from fedsim.data.hashing import content_sha256
 from fedsim.data.images import Embedded
 from fedsim.data.items import Items
-from fedsim.data.loading import LOADER, as_source
+from fedsim.data.loading import as_source, load_for_run
 from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
 from fedsim.data.partitions.file import PartitionFile
@@ -79,6 +79,7 @@ class LabelledProblem(Problem):
     _prints_findings = True
     _findings: Findings | None = None
     _data_use = DataUse()
+    _plain_sha256: str | None = None
     _examples_sha256: str | None = None
     _labels_sha256: str | None = None
     labels: NDArray[np.int64]
@@ -110,7 +111,8 @@ class LabelledProblem(Problem):
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
-        data, self._data_sha256 = self._load_data()
+        loaded = load_for_run(self.data, self._targets, self._given_encoding)
+        (data, self._data_sha256), (plain, self._plain_sha256) = loaded
         if isinstance(data.train_x, Items) and not self._takes_items:
             raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
         self._sites, self._has_copies = Sites.of(data), data.ties is not None and data.ties.are_copies
@@ -122,15 +124,15 @@ class LabelledProblem(Problem):
             )
         self._label_names, self.run_randomness = data.label_names, randomness
         self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
-        self.pooled_statistics = data.pooled_statistics
         self._encoding = data.encoding
+        self.pooled_statistics = _pooled_statistics(data, self._encoding, self._given_encoding)
         self.remarks = tuple(each for each in self.remarks if each not in self._data_remarks)  # of an earlier run
         self._unhashed_remarks = ()
         self.prepare_data(data, randomness)
         is_users = isinstance(self.data, USERS_DATA)
         self._data_use, self._data_remarks = self._describe_use(data), ()
         if is_users or not is_fedsim(type(self.data).__module__):
-            self._examples_sha256 = examples_sha256(data)
+            self._examples_sha256 = examples_sha256(plain)
             # One text, because the hash of a user's problem includes all attributes but single values.
             self._labels_sha256 = f"{content_sha256(data.train_y)} {content_sha256(data.test_y)}"
             self._data_remarks = (*overview(data), *self._data_use.lines)
@@ -161,9 +163,6 @@ class LabelledProblem(Problem):
     def _describe_use(self, data: Dataset) -> DataUse:
         """Say what :meth:`prepare_data` has scaled and held out."""
         return DataUse()
-
-    def _load_data(self) -> tuple[Dataset, str]:
-        return LOADER.get()(self.data, self._targets, self._given_encoding)
 
     def _check(self, data: Dataset, is_users: bool) -> list[str]:
         """Check the data, and log and return the warnings. fedsim's own data sets are known to be sound."""
@@ -355,6 +354,16 @@ def _note_natural_clients(problem: LabelledProblem, data: Dataset, rows: NDArray
     others = np.setdiff1d(all_ids, ids).tolist()
     numbers = {client_number(each if names is None else names[each]) for each in others}
     problem._absent_clients = tuple(sorted(each for each in numbers if each is not None and each < problem.clients))
+
+
+def _pooled_statistics(data: Dataset, encoding: Encoding, given: Encoding | None) -> tuple[str, ...]:
+    """Return what a run has fitted on the inputs of its clients."""
+    if encoding.fitted_on_test:
+        return ()
+    if given is not None:  # only the fill values of its columns may be new
+        is_kept = given.inputs.get("columns") == encoding.inputs.get("columns")
+        return () if is_kept else ("fill values",)
+    return (*data.pooled_statistics, "scaling") if encoding.scaling == "bytes" else data.pooled_statistics
 
 
 def _ignores_natural_clients(partition: Partition) -> bool:

@@ -41,6 +41,7 @@ from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.rounding import NONE
 from fedsim.runs.own_rows import is_judged_on_other_sites
+from fedsim.runs.provenance.loaded_data import compared_sha256
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -181,7 +182,7 @@ class SiteReport:
             notes.append("test rows are summed over all folds; training rows are those of one fold")
         if short := [f"{name} ({count})" for name, count in folds_at.items() if count < results.folds]:
             notes.append(f"fewer than {results.folds} folds have a {results.metric} at {named_few(short)}")
-        hashes = {(fold_of(runs[0]), str(runs[0].manifest.get("data_sha256"))) for runs in results.groups.values()}
+        hashes = {(fold_of(runs[0]), compared_sha256(runs[0].manifest)) for runs in results.groups.values()}
         if len(hashes) > len({fold for fold, _ in hashes}):
             notes.append("the groups have different data, so their test rows may differ")
         return notes

@@ -24,7 +24,7 @@ def load(folder: Path, columns: list[list[Any]], **settings: Any) -> Dataset:
             frame.to_excel(folder / f"site{at}.xlsx", index=False)
         else:
             frame.to_csv(folder / f"site{at}.csv", sep="\t", index=False)
-    return TableFile(str(folder), client="file", **settings).load()
+    return TableFile(str(folder), client="file", scaling="none", **settings).load()
 
 
 def values(data: Dataset) -> list[float]:
@@ -62,6 +62,6 @@ def test_files_with_many_columns_are_read_without_a_warning_of_pandas(tmp_path: 
     for site in range(2):
         columns = {f"x{at}": [at + site + row / 2 for row in range(6)] for at in range(132)}
         pd.DataFrame(columns | {"y": [0, 1] * 3}).to_csv(tmp_path / f"site{site}.csv", index=False)
-    data = TableFile(str(tmp_path), client="file").load()
+    data = TableFile(str(tmp_path), client="file", scaling="none").load()
     assert data.train_x.shape[1] == 132
     assert values(data) == sorted(site + row / 2 for site in range(2) for row in range(6))

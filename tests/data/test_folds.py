@@ -18,7 +18,7 @@ def visits(rows: int = 300) -> pd.DataFrame:
 
 
 def parts(frame: pd.DataFrame, **settings) -> list[pd.DataFrame]:
-    data = Dataset.from_frame(frame, client="site", features=["x"], **settings)
+    data = Dataset.from_frame(frame, client="site", features=["x"], scaling="none", **settings)
     return [frame.iloc[each.flatten().long().numpy()] for each in (data.train_x, data.test_x)]
 
 

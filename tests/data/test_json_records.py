@@ -35,7 +35,7 @@ FORMS = {
 
 
 def load(path: Path, **settings: Any) -> Dataset:
-    return TableFile(str(path), **settings).load()
+    return TableFile(str(path), scaling="none", **settings).load()
 
 
 @pytest.mark.parametrize("name", FORMS)

@@ -47,7 +47,7 @@ def sources(folder: Path, frame: pd.DataFrame = FRAME) -> dict[str, Any]:
     columns = {"label": "kind", "client": "site"}
     x = frame.drop(columns=["kind", "site"]).to_numpy()
     made: dict[str, Any] = {
-        "frame": Dataset.from_frame(frame, "kind", client="site"),
+        "frame": Dataset.from_frame(frame, "kind", client="site", scaling="none"),
         "arrays": Dataset.from_arrays(x, frame["kind"], clients=frame["site"]),
         "torch": Dataset.from_torch(
             TensorDataset(torch.tensor(x), torch.tensor(np.unique(frame["kind"], return_inverse=True)[1])),
@@ -63,7 +63,7 @@ def sources(folder: Path, frame: pd.DataFrame = FRAME) -> dict[str, Any]:
     frame.to_parquet(folder / "rows.parquet")
     (folder / "packed.csv.gz").write_bytes(gzip.compress((folder / "rows.csv").read_bytes()))
     for name in ("rows.csv", "numbered.csv", "semicolons.csv", "packed.csv.gz", "rows.parquet"):
-        made[name] = TableFile(str(folder / name), **columns)  # type: ignore[arg-type]
+        made[name] = TableFile(str(folder / name), scaling="none", **columns)  # type: ignore[arg-type]
     return made
 
 
@@ -89,7 +89,8 @@ def test_whole_numbers_stay_whole_in_every_format(tmp_path: Path) -> None:
         assert other.train_x.equal(data.train_x), name
     assert sorted(torch.cat([data.train_x, data.test_x])[:, 0].tolist()) == ids["item"].tolist()
     small = pd.DataFrame({"item": np.arange(90) % 9, "kind": LABELS})
-    assert Dataset.from_frame(small.astype({"item": "uint8"}), "kind").train_x.dtype is torch.int64  # not pixels
+    codes = Dataset.from_frame(small.astype({"item": "uint8"}), "kind", scaling="images")
+    assert codes.train_x.dtype is torch.int64  # not pixels
 
 
 def test_the_command_line_takes_a_table_and_records_its_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,7 +143,7 @@ def test_a_folder_of_tables_has_a_test_set(tmp_path: Path) -> None:
 def test_columns_of_texts_become_a_feature_for_each_value() -> None:
     colours, new = ["red", None, "blue"], [True, False, True]
     frame = pd.DataFrame({"size": [1, 2, 3], "colour": colours, "new": new, "y": [0, 1, 1]})
-    data = Dataset.from_frame(frame, test=frame[1:])
+    data = Dataset.from_frame(frame, test=frame[1:], scaling="none")
     assert data.train_x.tolist() == [[1, 0, 0, 1, 1], [2, 1, 0, 0, 0], [3, 0, 1, 0, 1]]  # missing, blue, red
     assert data.test_x.equal(data.train_x[1:])
 
@@ -169,7 +170,7 @@ def test_columns_of_lists_become_a_feature_for_each_position(tmp_path: Path) -> 
     frame = pd.DataFrame({"size": [1, 2, 3], "place": [[0.5, 1.5], [2.5, 3.5], [4.5, 5.5]], "y": [0, 1, 1]})
     frame.to_parquet(tmp_path / "train.parquet")
     frame.to_parquet(tmp_path / "test.parquet")
-    data = TableFile(str(tmp_path)).load()
+    data = TableFile(str(tmp_path), scaling="none").load()
     assert data.train_x.tolist() == [[1, 0.5, 1.5], [2, 2.5, 3.5], [3, 4.5, 5.5]]
 
 

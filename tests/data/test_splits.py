@@ -50,7 +50,7 @@ def test_no_group_and_no_later_row_is_on_both_sides(keys: tuple[str, ...], parti
     frame = visits(seed)
     settings = {key: {"group": "patient", "time": "date"}[key] for key in keys}
     client = "site" if isinstance(partition, Natural) else None
-    data = Dataset.from_frame(frame, client=client, features=["x"], **settings)
+    data = Dataset.from_frame(frame, client=client, features=["x"], scaling="none", **settings)
     problem = prepared(data, partition, seed=seed, client_validation=0.15, client_test=0.2)
     at_clients = (problem.part_rows(np.arange(3), part) for part in ("training", "validation", "test"))
     parts = [*(problem.train_x[each] for each in at_clients), problem.val_x, problem.test_x]
@@ -80,7 +80,7 @@ def test_files_may_write_ids_and_dates_in_their_own_ways(tmp_path: Path) -> None
     for site, ids, dates in (("007", "{:04}", "%d.%m.%Y"), ("north", "{}.0", "%m/%d/%Y"), ("west", " {}", "%Y-%m-%d")):
         own = frame.assign(patient=numbers.map(ids.format), date=frame["date"].dt.strftime(dates))
         own[own.pop("site") == site].to_csv(tmp_path / f"{site}.csv", index=False)
-    data = TableFile(str(tmp_path), client="file", group="patient", time="date").load()
+    data = TableFile(str(tmp_path), client="file", group="patient", time="date", scaling="none").load()
     train, test = frame.iloc[rows(data.train_x)], frame.iloc[rows(data.test_x)]
     assert not set(train["patient"]) & set(test["patient"])
     assert train["date"].max() < test["date"].min()
@@ -94,13 +94,13 @@ def test_rows_without_a_group_or_time_are_rejected_or_left_out(key: str, column:
     frame.loc[[3, 5], column] = None
     with pytest.raises(ConfigError, match=f"has no {key} in 2 rows, first in row 3.*skip_unlabelled"):
         Dataset.from_frame(frame, features=["x"], **{key: column})
-    data = Dataset.from_frame(frame, features=["x"], skip_unlabelled=True, **{key: column})
+    data = Dataset.from_frame(frame, features=["x"], skip_unlabelled=True, scaling="none", **{key: column})
     assert set(range(80)) - {*rows(data.train_x), *rows(data.test_x)} == {3, 5}
 
 
 def test_a_site_that_is_held_out_is_the_test_set() -> None:
     frame = visits(1)
-    data = Dataset.from_frame(frame, client="site", features=["x"], hold_out=[7], group="patient")
+    data = Dataset.from_frame(frame, client="site", features=["x"], hold_out=[7], group="patient", scaling="none")
     is_held = frame["site"] == "007"
     assert rows(data.test_x) == frame["x"][is_held].tolist()
     assert rows(data.train_x) == frame["x"][~frame["patient"].isin(frame["patient"][is_held])].tolist()
@@ -112,7 +112,7 @@ def test_a_site_that_is_held_out_is_the_test_set() -> None:
 def test_given_test_rows_are_checked_and_not_split_again() -> None:
     frame = visits(2)
     train, test = frame[:400], frame[400:]
-    data = Dataset.from_frame(train, test=test, features=["x"], group="patient", time="date")
+    data = Dataset.from_frame(train, test=test, features=["x"], group="patient", time="date", scaling="none")
     kept = train[~train["patient"].isin(test["patient"])]
     assert rows(data.train_x) == kept["x"].tolist()
     assert rows(data.test_x) == test["x"].tolist()
@@ -138,7 +138,7 @@ def test_the_test_file_of_a_site_stays_its_own(tmp_path: Path, train: str, test:
         for name, part in ((train, own[own["x"] < 90]), (test, own[own["x"] >= 90])):
             (path := tmp_path / name.format(site)).parent.mkdir(exist_ok=True)
             part.drop(columns="site").to_csv(path, index=False)
-    problem = prepared(TableFile(str(tmp_path), client="file"), Natural())
+    problem = prepared(TableFile(str(tmp_path), client="file", scaling="none"), Natural())
     sites, names = problem.sites, np.array(problem.sites.names)
     assert sorted(rows(problem.test_x)) == list(range(90, 120))
     assert names[sites.of_test].tolist() == frame["site"][rows(problem.test_x)].tolist()
@@ -219,7 +219,10 @@ def test_dates_that_look_like_numbers_are_ordered_as_dates(form: str, step: str,
     frame.to_csv(tmp_path / "t.csv", index=False, sep=";")
     numbers = frame.assign(when=frame["when"].str.replace(",", ".").astype(float))
     settings: dict[str, Any] = {"time": "when", "features": ["x"]}
-    for data in (TableFile(str(tmp_path / "t.csv"), **settings).load(), Dataset.from_frame(numbers, **settings)):
+    for data in (
+        TableFile(str(tmp_path / "t.csv"), scaling="none", **settings).load(),
+        Dataset.from_frame(numbers, scaling="none", **settings),
+    ):
         assert sorted(rows(data.test_x)) == list(range(80, 100))
         problem = prepared(data, Iid())
         assert sorted(rows(problem.val_x)) == list(range(72, 80))
@@ -233,7 +236,10 @@ def test_numbers_whose_order_as_dates_is_unclear_are_rejected() -> None:
     for frame in (unclear, dated("%d%m%y", "17D")):
         with pytest.raises(ConfigError, match=r"when may hold dates as DDMMYY.* day_first"):
             Dataset.from_frame(frame, time="when", features=["x"])
-        assert min(rows(Dataset.from_frame(frame, time="when", features=["x"], day_first=True).test_x)) == 80
+        assert (
+            min(rows(Dataset.from_frame(frame, time="when", features=["x"], day_first=True, scaling="none").test_x))
+            == 80
+        )
     with pytest.raises(ConfigError, match="holds dates, but 99999999 is none"):
         Dataset.from_frame(unclear.assign(when=[*days[1:], "99999999"]), time="when")
     with pytest.raises(ConfigError, match="January or October"):
@@ -256,7 +262,9 @@ def with_large_group(position: int, size: int = 600) -> pd.DataFrame:
 def test_one_large_group_is_never_held_out() -> None:
     for position in range(12):
         frame = with_large_group(position)
-        problem = prepared(Dataset.from_frame(frame, group="group"), Iid(), seed=position, client_test=0.2)
+        problem = prepared(
+            Dataset.from_frame(frame, group="group", scaling="none"), Iid(), seed=position, client_test=0.2
+        )
         held = [problem.test_x, problem.val_x, problem.train_x[problem.part_rows(np.arange(3), "test")]]
         assert all(len(each) and position not in set(frame["group"][rows(each)]) for each in held)
 

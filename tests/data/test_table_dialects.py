@@ -21,7 +21,7 @@ from fedsim.data.hashing import content_sha256
 
 NAMES = ["Größe, cm", "visit count", "day", "colour", "site", "kind"]
 COLOURS = ["blue", 'bright "red"', "café; noir", "two\nlines"]
-SETTINGS: dict[str, Any] = {"label": "kind", "client": "site", "fill": "median"}
+SETTINGS: dict[str, Any] = {"label": "kind", "client": "site", "fill": "median", "scaling": "none"}
 
 
 def random_rows(rng: random.Random) -> list[list[Any]]:

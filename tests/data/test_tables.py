@@ -54,7 +54,7 @@ def labels(label: Callable[[int], Any], count: int = 30) -> str:
     ],
 )
 def test_row_numbers_are_no_feature(header: str, number: Callable[[int], Any]) -> None:
-    data = TableFile(table(header, lambda at: f"{number(at)},0.5,{at // 15}")).load()
+    data = TableFile(table(header, lambda at: f"{number(at)},0.5,{at // 15}"), scaling="none").load()
     assert data.train_x.unique().tolist() == [0.5]
     assert data.notes[-1].startswith("left out: ")
 
@@ -125,7 +125,9 @@ def test_what_may_be_wrong_is_reported(what: str) -> None:
     ],
 )
 def test_a_setting_decides_what_a_cell_means(cell: str, settings: dict[str, Any], value: float) -> None:
-    assert TableFile(cells(lambda at: cell), exclude="b", **settings).load().train_x.unique().tolist() == [value]
+    assert TableFile(
+        cells(lambda at: cell), exclude="b", scaling="none", **settings
+    ).load().train_x.unique().tolist() == [value]
 
 
 def test_hospitals_without_a_header_are_clients(capsys: pytest.CaptureFixture[str]) -> None:
@@ -171,7 +173,9 @@ def test_new_rows_get_the_inputs_of_the_test_rows() -> None:
 
 
 def test_new_rows_without_a_header_may_lack_the_label() -> None:
-    data = TableFile(table("0,5,6,7", lambda at: f"{at % 2},5,6,7"), label="1", exclude="4", header=False).load()
+    data = TableFile(
+        table("0,5,6,7", lambda at: f"{at % 2},5,6,7"), label="1", exclude="4", header=False, scaling="none"
+    ).load()
     for row in ("1,5,6,7", "5,6,7", "5,6"):
         assert encode_table(data.encoding, table(row, str, 0, "new.csv")).tolist() == [[5, 6]]
 
@@ -192,7 +196,7 @@ def test_a_part_of_the_rows_takes_the_encoding_of_all() -> None:
 
 def test_declared_categories_fix_the_inputs() -> None:
     frame = pd.DataFrame({"c": pd.Categorical(["red"] * 10, ["red", "green", "blue"]), "label": [0, 1] * 5})
-    assert Dataset.from_frame(frame).train_x[0].tolist() == [0, 0, 1]
+    assert Dataset.from_frame(frame, scaling="none").train_x[0].tolist() == [0, 0, 1]
 
 
 def test_texts_and_their_labels_stay_as_written() -> None:

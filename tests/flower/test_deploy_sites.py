@@ -53,6 +53,7 @@ app = with_mods(hold, message_size_mod)
 }
 
 TUNED = "data=table data.path=test.csv partition=iid model=net strategy=ours clients=3 cohort=3 local.lr=0.2 rounds=3"
+TUNED += " data.scaling=none"  # accuracy() gives the saved module raw rows
 DEPLOY = "fedsim deploy tuned --app . deployment.node_data=own"
 
 

@@ -184,7 +184,7 @@ def test_only_the_server_needs_the_file_of_the_graph(tmp_path):
 
 @pytest.mark.parametrize("strategy", ["dfedavg", "dpsgd"])
 def test_private_steps_are_counted_as_in_a_simulation(tmp_path, strategy):
-    private = "privacy=examples", "privacy.noise_multiplier=1"
+    private = "privacy=examples", "privacy.noise_multiplier=1", "data.mean=0.3", "data.std=0.4"
     grid = grid_of(tmp_path, f"strategy={strategy}", *DIGITS.split(), *private, "local.steps=1", "rounds=3")
     run = deployed(grid)
     assert run.clients.private_steps.tolist() == [3, 3, 3]

@@ -97,7 +97,7 @@ def test_nodes_get_no_ranges_of_columns(tmp_path, monkeypatch):
     monkeypatch.setattr(DataEncoding, "pack", lambda self: sent.append(self.json) or pack(self))
     (tmp_path / "rows.csv").write_text("age,label\n" + "".join(f"{row % 17},{row % 2}\n" for row in range(60)))
     table = ("problem=classification", "data=table", f"data.path={tmp_path}/rows.csv", "partition=iid", "clients=3")
-    deployed(grid_of(tmp_path, *table, "privacy=examples", "rounds=1"))
+    deployed(grid_of(tmp_path, *table, "data.scaling=none", "privacy=examples", "rounds=1"))
     assert sent
     assert all("age" in each and "ranges" not in each for each in sent)
 

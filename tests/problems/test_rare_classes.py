@@ -106,11 +106,6 @@ def test_balanced_weights_find_the_class_that_was_never_predicted(loss: str) -> 
     assert plots.calibration(balanced).lines[-1].get_xydata() == pytest.approx(np.c_[predicted, observed], abs=1e-6)
 
 
-def test_privacy_does_not_cover_the_counts_of_classes() -> None:
-    run = run_of(problem_of(class_weights="balanced"), rounds=1, privacy=fedsim.ExampleNoise())
-    assert "pooled class weights" in run.guarantee.not_covered
-
-
 def test_a_node_takes_the_weights_of_the_server() -> None:
     server = problem_of(class_weights="balanced")
     server.prepare(2, Randomness(0))

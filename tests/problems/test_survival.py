@@ -290,7 +290,8 @@ def test_the_study_of_sites_has_the_c_of_lifelines_in_each_fold() -> None:
     result = fedsim.compare("sites", *words.split(), jobs=1)
     by_fold, tested = [], []
     for fold, run in enumerate(result.groups["Together"]):
-        data = from_frame(frame.assign(row=frame.index), features=["row"], group="patient", folds=2, fold=fold)
+        numbered = frame.assign(row=frame.index)
+        data = from_frame(numbered, features=["row"], scaling="none", group="patient", folds=2, fold=fold)
         rows = frame.loc[data.test_x[:, 0].tolist()]
         rows = rows.assign(risk=run.predict(rows)["risk"].to_numpy())
         by_fold.append([concordance_index(t["days"], -t["risk"], t["status"]) for _, t in rows.groupby("site")])

@@ -72,7 +72,11 @@ def test_gains_are_those_of_the_files_and_come_first(groups) -> None:
 
 def test_the_jackknife_leaves_out_whole_patients(groups) -> None:
     frame, run = visits(), groups["Together"][1]
-    tested = frame["x"].astype(np.float32).isin(fold_data(1, features=["x"]).test_x.flatten().float().numpy())
+    tested = (
+        frame["x"]
+        .astype(np.float32)
+        .isin(fold_data(1, features=["x"], scaling="none").test_x.flatten().float().numpy())
+    )
     rows = frame[tested & (frame["site"] == "south")]
     risk = run.predict(rows).iloc[:, -1].to_numpy()
     others = [(rows["patient"] != each).to_numpy() for each in rows["patient"].unique()]

@@ -266,9 +266,9 @@ PIXELS = np.arange(160, dtype=np.uint8).reshape(40, 2, 2)
 @pytest.mark.parametrize(
     ("data", "pooled"),
     [
-        (lambda: Dataset.from_frame(FRAME, features=["a", "flag"]), ()),
+        (lambda: Dataset.from_frame(FRAME, features=["a", "flag"], scaling="none"), ()),
         (lambda: Dataset.from_frame(FRAME, features=["a"], scaling="all"), ("scaling",)),
-        (lambda: Dataset.from_frame(FRAME, scaling="features"), ("scaling", "categories")),
+        (lambda: Dataset.from_frame(FRAME), ("scaling", "categories")),
         (lambda: Dataset.from_arrays(PIXELS, FRAME.label), ("scaling",)),
         (lambda: Dataset.from_arrays(PIXELS.reshape(40, 4), FRAME.label), ("scaling",)),
         (lambda: Dataset.from_arrays(PIXELS, FRAME.label, scaling="none"), ()),

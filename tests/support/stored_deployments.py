@@ -38,6 +38,7 @@ STATEFUL = (
 """Release 0.13.0 stores the last four settings apart from the others."""
 
 PRIVATE = (*SMALL, "privacy=gaussian", "privacy.noise_by=client", "strategy.weighting=uniform")
+PRIVATE += ("data.mean=0.3", "data.std=0.4")  # the digits have no public rows
 
 
 def nodes_have_states(checkpoint: Path) -> bool:

@@ -23,9 +23,10 @@ from fedsim.data.encoding import SCALINGS, Encoding
 from fedsim.data.files.image_folder import check_size, read_images
 from fedsim.data.files.image_paths import IMAGE_SUFFIXES
 from fedsim.data.files.reading import unreadable
+from fedsim.data.fitting import FIT
 from fedsim.data.image_source import ImageSource
 from fedsim.data.limits import check_fits
-from fedsim.data.scaling import given_moments
+from fedsim.data.scaling import channel_moments, given_moments
 from fedsim.data.summary import WARNING, counted, listed, shown
 from fedsim.data.tables.charsets import read_utf8
 
@@ -101,6 +102,10 @@ class Leaf(ImageSource):
         elif any(isinstance(each, str) for each in x):
             character_labels = [each for each in [*train_y, *test_y] if isinstance(each, str) and len(each) == 1]
             known = None if encoding is None else encoding.inputs.get("characters")
+            if encoding is None and FIT.get().on_public_rows:
+                known = {" ", *character_labels, *"".join(map(str, x[len(train) :]))}
+            if known is not None and (encoding is None or encoding.fitted_on_test):
+                x = [_with_spaces_for_others(each, known) for each in x]
             x, characters = self._codes(x, character_labels, known)
             inputs |= {"characters": characters, "length": x.shape[1]}  # type: ignore[dict-item]
             if character_labels:  # a class for each character, so that the labels get the same codes as the texts
@@ -161,6 +166,10 @@ class Leaf(ImageSource):
         code_points = np.frombuffer(joined.encode("utf-32-le", "surrogatepass"), dtype="<u4")
         codes = np.searchsorted([ord(each) for each in characters], code_points)
         return codes.reshape(len(texts), length), characters
+
+
+def _with_spaces_for_others(text: Any, characters: Any) -> Any:
+    return "".join(each if each in characters else " " for each in text) if isinstance(text, str) else text
 
 
 def _leaf_folder(path: str | None) -> str:
@@ -355,6 +364,7 @@ class Femnist(ImageSource):
         # Dataset.from_arrays would round in another order, which would change the hash of the data.
         mean = float(train.mean(dtype=np.float64))
         std = math.sqrt(_squared_deviations(train.ravel(), mean) / train.size) or 1.0
+        test_moments = channel_moments(torch.from_numpy(test))
         if given := given_moments(self.mean, self.std, 1):
             ((mean, std),) = given
         for pixels in (train, test):
@@ -363,7 +373,7 @@ class Femnist(ImageSource):
         train_x, test_x = (torch.from_numpy(each).reshape(-1, 1, 28, 28) for each in (train, test))
         fitted = Encoding(scaling="images", moments=((mean, std),), white=1)
         more: dict[str, Any] = {**self._own_fields(), "notes": tuple(notes), "fitted": fitted}
-        more["test_clients"] = assign_test(name, test_writers, len(test))[1]
+        more |= {"test_clients": assign_test(name, test_writers, len(test))[1], "test_moments": test_moments}
         return Dataset(train_x, train_y, test_x, test_y, 62, name, writers, **more)  # type: ignore[arg-type]
 
     def _pixels(self, examples: list[Any]) -> NDArray[np.float32]:

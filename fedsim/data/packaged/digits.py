@@ -36,8 +36,9 @@ class Digits(ImageSource):
         train_x, test_x = standardised(images[train], images[test], moments)
         fitted = Encoding(scaling="images", moments=moments)
         return Dataset(
-            train_x, labels[train], test_x, labels[test], 10, "data=digits", fitted=fitted, **self._own_fields()
-        )
+            train_x, labels[train], test_x, labels[test], 10, "data=digits", fitted=fitted, public_rows=(),
+            **self._own_fields(),
+        )  # fmt: skip
 
 
 def read_mnist5k(data: str) -> tuple[Bytes, Bytes, Bytes, Bytes]:
@@ -70,4 +71,4 @@ class Mnist5k(ImageSource):
     def load(self) -> Dataset:
         """Read the images and their labels."""
         train, train_y, test, test_y = read_mnist5k("mnist5k")
-        return self._from_pixels(train[:, None], train_y, test[:, None], test_y, 10, "data=mnist5k")
+        return self._from_pixels(train[:, None], train_y, test[:, None], test_y, 10, "data=mnist5k", public_rows=())

@@ -59,7 +59,7 @@ class Writers(ImageSource):
         labels, test_labels = torch.from_numpy(train_y), torch.from_numpy(test_y)
         return Dataset(
             train_x, labels, test_x, test_labels, 10, "data=writers", torch.from_numpy(ids),
-            fitted=Encoding(scaling="images", moments=moments), **self._own_fields(),
+            fitted=Encoding(scaling="images", moments=moments), public_rows=(), **self._own_fields(),
         )  # fmt: skip
 
     def _writer_of_image(self, labels: Bytes, randomness: Randomness, part: int) -> NDArray[np.int64]:

@@ -15,6 +15,7 @@ from fedsim.core.checks import check_choice, plain_name
 from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
 from fedsim.data.findings import Findings, Misfit, MisfitError
+from fedsim.data.fitting import FIT
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import (
@@ -60,7 +61,7 @@ class Conversion:
     targets: str = "classes"
     label_names: Any = None
     shape: Sequence[int] | None = None
-    scaling: str = "images"
+    scaling: str | None = None
     name: str = "data"
     augment: Sequence[str] | None = None
     mean: Any = None
@@ -68,7 +69,8 @@ class Conversion:
     encoding: Encoding | None = None
 
     def __post_init__(self) -> None:
-        check_choice("scaling", self.scaling, SCALINGS)
+        if self.scaling is not None:
+            check_choice("scaling", self.scaling, SCALINGS)
         check_choice("targets", self.targets, TARGET_KINDS)
         if self.roles.fill is not None:
             check_choice("fill", self.roles.fill, FILLS)
@@ -92,16 +94,22 @@ class Conversion:
         y = [y[0][split.train], torch.cat([each[rows] for each, rows in zip(y, split.test, strict=True)])]
         ids, test_clients = None if ids is None else ids[split.train], sites_of_test_rows(tables, roles, split)
 
+        public_tests = split.public_tests
+        if not (FIT.get().on_public_rows and public_tests):
+            split = split._replace(public=())
         for table in tables:
             admit_lacking_columns(table, labels, roles)
-        inputs, values = (self._fitted if given is None else self._given)(tables, labels, split.train)
+            table.fitted_on = "test" if split.public else "training"
+        inputs, values = (self._fitted if given is None else self._given)(tables, labels, split)
         findings = self._findings(tables, split, labels, inputs)
         values = _split_values(values, split)
         ranges = self._ranges(train, inputs, values[0])
         for table in tables:
             table.keep(slice(0))
-        x, fitted = self._scaled(inputs, values)
+        x, fitted = self._scaled(inputs, values, split.public_tests)
 
+        if split.public and fitted.scaling == "features":  # the type would show that one training row has a gap
+            inputs = replace(inputs, dtype=np.dtype(np.float64))
         entries = fitted.inputs | inputs.to_json() | ranges
         entries |= {"label": [str(each) for each in labels], **coding}
         return {
@@ -109,8 +117,9 @@ class Conversion:
             "train_ids": ids, "targets": self.targets, "label_names": names, "client_names": client_names,
             "pooled_statistics": self._pooled_statistics(inputs, fitted), "augment": self.augment,
             "moments": fitted.moments if fitted.scaling == "images" else None, "notes": _notes(tables, inputs),
-            "fitted": replace(fitted, inputs=entries), "test_clients": test_clients, "ties": split.ties,
-            "findings": findings, "tested": split.tested, "test_is_drawn": roles.draws_test(len(tables) > 1),
+            "fitted": replace(fitted, inputs=entries, fitted_on_test=bool(split.public)), "test_clients": test_clients,
+            "ties": split.ties, "findings": findings, "tested": split.tested, "public_rows": public_tests,
+            "scaling_is_chosen": self.scaling is not None, "test_is_drawn": roles.draws_test(len(tables) > 1),
         }  # fmt: skip
 
     def _prepare_rows(self, tables: Sequence[Table], labels: list[Any]) -> dict[str, Any]:
@@ -134,15 +143,15 @@ class Conversion:
         try:
             train, test = split_rows(self.name, self.targets, y, self.encoding is not None, test_set)
         except ConfigError:
-            self._fitted([table], labels, np.arange(len(table)))  # mistakes in the columns are reported first
+            self._fitted([table], labels, Split(np.arange(len(table)), []))  # mistakes in columns are reported first
             raise
         return Split(train.numpy(), [test.numpy()])
 
     def _fitted(
-        self, tables: Sequence[Table], labels: list[Any], rows: NDArray[np.int64]
+        self, tables: Sequence[Table], labels: list[Any], split: Split
     ) -> tuple[TableInputs, list[list[NDArray[Any]]]]:
-        """Fit the columns on the training ``rows``. Also return the values of the features in each table."""
-        train, roles = tables[0], self.roles
+        """Fit the columns on the training or the public rows. Also return the values of the features in each table."""
+        train, roles, rows = tables[0], self.roles, split.train
         names, left_out = self._feature_columns(train, labels)
         categories = [train.require(each) for each in as_list(roles.categories)]
         if unused := [each for each in categories if each not in (*names, *labels)]:
@@ -153,7 +162,9 @@ class Conversion:
                 unify_codes(tables, name)
             feature = fit_feature(train, name, rows, roles, name in categories)
             is_changed = feature is not None and feature.kind == "category" and unify_codes(tables, name)
-            return fit_feature(train, name, rows, roles, True) if is_changed else feature
+            if is_changed:
+                feature = fit_feature(train, name, rows, roles, True)
+            return feature and _on_public_rows(feature, tables, split, roles)
 
         try:
             return self._fitted_columns(tables, {name: fit(name) for name in names}, left_out)
@@ -183,7 +194,7 @@ class Conversion:
         return replace(inputs, dtype=np.result_type(*dtypes)), values
 
     def _given(
-        self, tables: Sequence[Table], labels: list[Any], rows: NDArray[np.int64]
+        self, tables: Sequence[Table], labels: list[Any], split: Split
     ) -> tuple[TableInputs, list[list[NDArray[Any]]]]:
         """As :meth:`_fitted`, for the columns of another encoding."""
         assert self.encoding is not None
@@ -197,7 +208,10 @@ class Conversion:
         left_out |= dict.fromkeys(chosen, "no input of the model")
         _note_left_out(train, {name: reason for name, reason in left_out.items() if name not in used})
         missing = list(dict.fromkeys([*inputs.missing, *self.roles.markers]))
-        features = [with_fill(train, each, rows, self.roles.fill, missing) for each in inputs.features]
+        features = []
+        for known in inputs.features:
+            filled = with_fill(train, known, split.train, self.roles.fill, missing)
+            features.append(known if filled == known else _on_public_rows(filled, tables, split, self.roles))
         inputs = replace(inputs, features=features, missing=missing)
         train.notes.append(f"columns, categories and scaling ({self.encoding.scaling}) are those of the model")
         self._note_filled(tables, features, missing)
@@ -244,7 +258,8 @@ class Conversion:
                 if is_gap.all():
                     table.misfits.append(Misfit("blank", each.name, f"column {shown(each.name)} has no value"))
         if names := [f"{shown(name)} ({count:,})" for name, count in filled.items() if count]:
-            value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill or 'saved value'} of the training rows"
+            rows = f"the {tables[0].fitted_on} rows"
+            value = "0" if self.roles.fill == "zero" else f"the {self.roles.fill or 'saved value'} of {rows}"
             tables[0].notes.append(f"missing values filled with {value}: {listed(names, 20)}")
 
     def _findings(self, tables: Sequence[Table], split: Split, labels: list[Any], inputs: TableInputs) -> Findings:
@@ -260,28 +275,35 @@ class Conversion:
         time = None if self.roles.time is None else str(train.find(self.roles.time))
         return {RANGES: ranges_of(inputs.features, values, time)}
 
-    def _scaled(self, inputs: TableInputs, values: list[list[NDArray[Any]]]) -> tuple[list[Tensor], Encoding]:
-        """Return the inputs for training and for testing, and an encoding with their scaling."""
-        name, fitted = self.name, self.encoding
+    def _default_scaling(self, inputs: TableInputs) -> str:
+        """Return ``images`` for pixels and for lists of whole numbers, such as tokens, and otherwise ``features``."""
+        are_codes = inputs.dtype.kind != "f" and all(each.kind == "list" for each in inputs.features)
+        are_pixels = any(each is not None for each in (self.shape, self.mean, self.std))
+        return "images" if are_codes or are_pixels or not FIT.get().scales_features else "features"
+
+    def _scaled(
+        self, inputs: TableInputs, values: list[list[NDArray[Any]]], public: list[int]
+    ) -> tuple[list[Tensor], Encoding]:
+        """Return the inputs for training and for testing, and their scaling, from the ``public`` test rows if any."""
+        name, fitted, scaling = self.name, self.encoding, self.scaling or self._default_scaling(inputs)
 
         def raw(part: int) -> Tensor:
             return shaped_inputs(name, inputs.raw(name, values[part]), self.shape)
 
         shaped = {"kind": "table"} | ({} if self.shape is None else {"rows": list(self.shape)})
-        if fitted is None and (self.scaling in ("images", "none") or self.mean is not None or self.std is not None):
+        if fitted is None and (scaling in ("images", "none") or self.mean is not None or self.std is not None):
             train = raw(0)
             values[0].clear()
-            x, fitted = fit_and_scale(name, train, raw(1), self.scaling, self.mean, self.std)
+            x, fitted = fit_and_scale(name, train, raw(1), scaling, self.mean, self.std)
+            if public and fitted.moments and self.mean is None:
+                fitted = replace(fitted, shape=tuple(x[0].shape[1:]), moments=fitted.moments_of(raw(1)[public]))
+                x = [fitted.encode(each, name) for each in (train, raw(1))]
             return x, replace(fitted, inputs=shaped)
         if fitted is None:
-            train = raw(0)
-            fitted = Encoding(
-                shape=tuple(train.shape[1:]),
-                scaling=self.scaling,
-                moments=fit_moments(train, self.scaling),
-                inputs=shaped,
-            )
-            del train  # twice as large as the standardised inputs
+            rows = raw(1)[public] if public else raw(0)
+            fitted = Encoding(shape=tuple(rows.shape[1:]), scaling=scaling, inputs=shaped)
+            fitted = replace(fitted, moments=fitted.moments_of(rows) if public else fit_moments(rows, scaling))
+            del rows  # twice as large as the standardised inputs
         return [inputs.encoded(name, each, fitted) for each in values], fitted
 
     def _pooled_statistics(self, inputs: TableInputs, fitted: Encoding) -> tuple[str, ...]:
@@ -291,6 +313,24 @@ class Conversion:
             "fill values": any(each.fill is not None for each in inputs.features) and self.roles.fill != "zero",
         }
         return tuple(key for key, is_pooled in pooled.items() if is_pooled)
+
+
+def _on_public_rows(feature: Feature, tables: Sequence[Table], split: Split, roles: ColumnRoles) -> Feature:
+    """Return a feature with the categories or the fill value of the split's public rows; unchanged if it has none."""
+    parts = list(zip(tables, split.public, strict=False))
+    if parts and feature.kind == "category":
+        found: set[str] = set()
+        for table, rows in parts:
+            texts, codes = table.texts(feature.name)
+            found |= {"" if texts[at] in roles.markers else texts[at] for at in np.unique(codes[rows])}
+        return replace(feature, width=len(found), categories=sorted(found))
+    if not parts or feature.fill is None or roles.fill == "zero":
+        return feature
+    values = np.concatenate([numbers_with_gaps(table, feature, roles.markers)[rows] for table, rows in parts])
+    if np.isnan(values).all():
+        return replace(feature, fill=0.0)
+    average = np.nanmedian if roles.fill == "median" else np.nanmean
+    return replace(feature, fill=float(average(values.astype(np.float64))))
 
 
 def _split_values(values: list[list[NDArray[Any]]], split: Split) -> list[list[NDArray[Any]]]:

@@ -272,7 +272,7 @@ def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArra
         table.warn_of_misfit(
             "category",
             feature.name,
-            f"column {shown(feature.name)} has values that no training row has ({listed(new, 3)}) in "
+            f"column {shown(feature.name)} has values that no {table.fitted_on} row has ({listed(new, 3)}) in "
             f"{counted(int((positions < 0).sum()), 'row')}; all its inputs are 0 there",
         )
     return positions

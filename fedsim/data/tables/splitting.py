@@ -55,12 +55,19 @@ class Split(NamedTuple):
         test: for each table, the rows that are for testing.
         ties: groups and times of the training rows; None if there are none.
         tested: the groups and the fold of the test rows.
+        public: for each table, the test rows that were not drawn: those of a test file or of a held-out site.
     """
 
     train: Indices
     test: list[Indices]
     ties: Ties | None = None
     tested: Tested | None = None
+    public: Sequence[Indices] = ()
+
+    @property
+    def public_tests(self) -> list[int]:
+        """The positions of the ``public`` rows among all test rows."""
+        return np.flatnonzero(np.concatenate([[], *map(np.isin, self.test, self.public)])).tolist()
 
 
 def keep_placed_rows(table: Table, roles: ColumnRoles) -> None:
@@ -107,8 +114,8 @@ def split_tables(tables: Sequence[Table], roles: ColumnRoles, classes: Indices |
         return None
     else:
         train, test = _split_off_share(table, roles, ties, classes)
-    rows = [test, *given]
-    return Split(train, rows, None if ties is None else ties.of(train), describe_tested(roles, groups, rows))
+    rows, public = [test, *given], [np.flatnonzero(is_held), *given]
+    return Split(train, rows, None if ties is None else ties.of(train), describe_tested(roles, groups, rows), public)
 
 
 def _untested_rows(table: Table, roles: ColumnRoles, groups: Sequence[Indices], is_held: Mask) -> Indices:

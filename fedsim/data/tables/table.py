@@ -48,6 +48,7 @@ class Table:
         excluded: the columns that the settings leave out.
         unwanted: the columns that messages have advised to leave out.
         misfits: what does not fit the encoding of the rows.
+        fitted_on: the rows on which that encoding is fitted, ``training`` or ``test``.
     """
 
     where: str
@@ -61,6 +62,7 @@ class Table:
     excluded: Sequence[Any] = ()
     unwanted: list[str] = field(default_factory=list)
     misfits: list[Misfit] = field(default_factory=list)
+    fitted_on: str = "training"
 
     def __len__(self) -> int:
         return len(self.frame)

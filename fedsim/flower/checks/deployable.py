@@ -12,9 +12,20 @@ from fedsim.data.items import Items
 from fedsim.devices import Energy
 from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
 from fedsim.runs.choice_names import has_other_class
+from fedsim.runs.preparation.problem import is_private
 from fedsim.runs.preparation.unused import CHANNEL_PARTS
 from fedsim.simulation.combination import Combination
 from fedsim.simulation.compatibility import check
+
+CONSTANTS = {
+    "scaling": "set data.scaling=none (for images data.mean and data.std)",
+    "categories": "write the categories as numbers",
+    "fill values": "set data.fill=zero",
+    "class weights": "give problem.class_weights as numbers",
+    "target scaling": "set problem.scale_targets=false",
+    "intervals": "give problem.intervals as a list",
+}
+"""How a run avoids each of the ``pooled_statistics``."""
 
 
 def is_pool_of_nodes(settings: Mapping[str, Any]) -> bool:
@@ -47,6 +58,18 @@ def check_deployable(assembly: Assembly) -> None:
         check_dtype(assembly.problem.layout.dtype)
     except MessageError as error:
         raise ConfigError(f"model: {error}") from None
+
+
+def check_public_fit(assembly: Assembly) -> None:
+    """Reject a private run that has fitted its preprocessing on the examples on which its nodes will train."""
+    if is_private(assembly.strategy, assembly.privacy) and (names := assembly.problem.pooled_statistics):
+        constants = {each: CONSTANTS.get(each, f"use public {each}") for each in names}
+        raise ConfigError(
+            f"privacy={assembly.choices.get('privacy')}: the {', '.join(constants)} of this deployment would "
+            "be computed from protected examples, and published without noise; give it public ones: a test file, a "
+            "site in data.hold_out, or the server's data beside deployment.node_data; or else "
+            + ", ".join(constants.values())
+        )
 
 
 def check_min_sites(settings: DeploymentSettings, clients: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,16 @@ def read_node_data(path: str, configured: Mapping[str, Any], encoding: Encoding,
         if encoding.inputs["kind"] not in ("table", "texts"):
             raise
         raise without_values(error, path, encoding, shares) from None
+
+
+def scaled_as_server(data: Dataset, configured: Mapping[str, Any], server: Encoding) -> Dataset:
+    """Return a loader's examples with the server's scaling, if they or the server's table are scaled by default."""
+    own = data.encoding
+    is_own_default = own.scaling == "features" and not data.scaling_is_chosen
+    is_servers_default = server.scaling == "features" and configured.get("scaling", "") is None
+    if data.is_lazy or not (is_own_default or (is_servers_default and own.scaling == "none")):
+        return data
+    return replace(data, remake=None).with_encoding(replace(own, scaling=server.scaling, moments=server.moments))
 
 
 def hold_out(problem: Supervised, client: int, shares: Mapping[str, float], has_test_part: bool, seed: int) -> None:

@@ -291,8 +291,6 @@ class LogisticRegression(LinearProblem, LabelledProblem):
         check_size(data)
         width, n = prod(data.shape) + 1, len(data.train_y)
         self.features, self.test_features = (_with_bias(x) for x in data.as_floats(torch.float64))
-        if data.train_x.dtype is torch.uint8:  # bytes were standardised
-            self.pooled_statistics += ("scaling",)
         self.targets, self.test_targets = (each.remainder(2).double() for each in (data.train_y, data.test_y))
         self.layout = Layout(("weight", "bias"), ((width - 1,), (1,)), torch.float64)
         self.spread = self.distribute(data, np.arange(n), randomness)

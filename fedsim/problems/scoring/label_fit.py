@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.device_copies import moved
@@ -46,7 +45,7 @@ class LabelFit:
         weights: the weight of each class with ``class_weights=balanced``.
         moments: mean and deviation of each number to predict, if the model learns them standardised.
         intervals: the end of each interval of the discrete hazard.
-        has_public_intervals: whether the user has given these ends.
+        statistics: what of this was computed from the clients' labels, for ``pooled_statistics``.
         tags: the names of the tags, if they mark entities.
         adds_entity_f1: whether this metric is computed beside the default one.
         of_loss: for each class, the output that the user's loss trains for it, or -100 if the loss ignores it. Empty if
@@ -57,7 +56,7 @@ class LabelFit:
     weights: tuple[float, ...] | None = None
     moments: Moments | None = None
     intervals: tuple[float, ...] | None = None
-    has_public_intervals: bool = False
+    statistics: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
     adds_entity_f1: bool = False
     of_loss: tuple[int, ...] = ()
@@ -73,7 +72,10 @@ class LabelFit:
             positive = _positive(problem.positive, names, counts.tolist(), is_used)
         elif is_used:  # the rarer class at this node need not be that of the server
             positive = _positive(problem.positive, names, None, is_used)
-        return cls(positive, _balanced(counts, of_server) if isinstance(problem.class_weights, str) else None)
+        if problem.class_weights != BALANCED:
+            return cls(positive)
+        weights = _balanced(_fitted_labels(data).numpy(), data, of_server)
+        return cls(positive, weights, statistics=_pooled(data, "class weights"))
 
     @classmethod
     def of_tags(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
@@ -83,14 +85,17 @@ class LabelFit:
         if not tags and not of_server and any(each.function is entity_f1 for each in problem.measures().values()):
             found = listed(names) if names else "none with names"
             raise ConfigError(f"problem.metrics={ENTITY_F1}: needs tags such as B-PER, I-PER and O, not {found}")
-        counts = np.bincount(_tags(data), minlength=data.outputs) if problem.class_weights == BALANCED else None
-        is_added = bool(tags) and _has_tags(data)
-        return cls(weights=None if counts is None else _balanced(counts, of_server), tags=tags, adds_entity_f1=is_added)
+        fit = cls(tags=tags, adds_entity_f1=bool(tags) and _has_tags(data))
+        if problem.class_weights != BALANCED:
+            return fit
+        return replace(fit, weights=_balanced(_tags(data), data, of_server), statistics=_pooled(data, "class weights"))
 
     @classmethod
     def of_numbers(cls, are_scaled: bool, data: Dataset, given: Encoding | None) -> LabelFit:
         """Fit the scale of numbers, or take that of the ``given`` encoding."""
-        return cls(moments=_moments(are_scaled, data, given))
+        moments = _moments(are_scaled, data, given)
+        is_new = moments is not None and (given is None or moments is not given.target_moments)
+        return cls(moments=moments, statistics=_pooled(data, "target scaling") if is_new else ())
 
     @classmethod
     def of_survival(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
@@ -103,16 +108,15 @@ class LabelFit:
         if problem.loss != "discrete_hazard":
             return cls()
         if isinstance(wanted, list):
-            return cls(intervals=tuple(wanted), has_public_intervals=True)
-        is_kept = given and wanted in (None, len(given))
-        return cls(intervals=given if is_kept else equal_intervals(data.train_y, wanted or INTERVALS))
-
-    @property
-    def statistics(self) -> tuple[str, ...]:
-        """The entries for ``pooled_statistics``."""
-        fitted = {"class weights": self.weights, "target scaling": self.moments}
-        fitted["intervals"] = None if self.has_public_intervals else self.intervals
-        return tuple(name for name, each in fitted.items() if each)
+            return cls(intervals=tuple(wanted))
+        if given and wanted in (None, len(given)):
+            return cls(intervals=given)
+        if not (labels := _fitted_labels(data))[:, 1].any():
+            raise ConfigError(
+                f"{data.name}: a private run takes its intervals from the test rows, but none has the event; give "
+                "problem.intervals as a list of times"
+            )
+        return cls(intervals=equal_intervals(labels, wanted or INTERVALS), statistics=_pooled(data, "intervals"))
 
     def scaled(self, data: Dataset) -> Dataset:
         """Return the data with the targets that the model learns."""
@@ -161,8 +165,17 @@ def evaluated_metric(metric: Measure, fit: LabelFit, predictions: Predictions, h
     return fitted.of_logits(predictions)
 
 
-def _balanced(counts: NDArray[np.int64], of_server: Encoding | None) -> tuple[float, ...]:
-    # As scikit-learn's compute_class_weight. A class without training examples only occurs in evaluations.
+def _fitted_labels(data: Dataset) -> Tensor:
+    return data.test_y[data.public_tests] if data.encoding.fitted_on_test else data.train_y
+
+
+def _pooled(data: Dataset, name: str) -> tuple[str, ...]:
+    return () if data.encoding.fitted_on_test else (name,)
+
+
+def _balanced(labels: Any, data: Dataset, of_server: Encoding | None) -> tuple[float, ...]:
+    # As scikit-learn's compute_class_weight, with 1 for a class that does not occur.
+    counts = np.bincount(labels, minlength=data.outputs)
     weights = np.where(counts > 0, counts.sum() / (np.count_nonzero(counts) * np.maximum(counts, 1)), 1.0)
     return (of_server and of_server.class_weights) or tuple(weights.tolist())
 
@@ -192,10 +205,12 @@ def _has_tags(data: Dataset) -> bool:
 
 
 def _tags(data: Dataset) -> list[int]:
-    """Return the tag of each word in the training examples of a table."""
-    if data.encoding.inputs.get("task") != "tags" or not isinstance(examples := data.train_x, Examples):
+    """Return the tag of each word in the examples of a table on which the run fits."""
+    is_public = data.encoding.fitted_on_test
+    if not _has_tags(data) or not isinstance(examples := data.test_x if is_public else data.train_x, Examples):
         raise ConfigError(f"problem.{CANNOT_BALANCE}")
-    return [tag for each in examples.items(examples.rows) for tag in each["tags"] if tag != IGNORED]
+    rows = examples.rows[data.public_tests] if is_public else examples.rows
+    return [tag for each in examples.items(rows) for tag in each["tags"] if tag != IGNORED]
 
 
 def _positive(given: Any, names: list[str], counts: list[int] | None, is_used: bool) -> int | None:
@@ -247,7 +262,7 @@ def _moments(wanted: bool, data: Dataset, given: Encoding | None) -> Moments | N
         return moments
     if is_continued and moments is None:
         raise ConfigError("problem.scale_targets=true: the initial model has learnt unscaled targets; leave it out")
-    numbers = data.train_y.double().reshape(-1, count)
+    numbers = _fitted_labels(data).double().reshape(-1, count)
     deviations = numbers.std(0, correction=0)
     return tuple(zip(numbers.mean(0).tolist(), deviations.where(deviations > 0, 1.0).tolist(), strict=True))
 

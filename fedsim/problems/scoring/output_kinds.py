@@ -218,7 +218,7 @@ class NumberOutputs(NumberPredictor, _OnePerTarget):
 
     @override
     def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        return LabelFit.of_numbers(problem.scale_targets, data, of_server or problem.given_encoding)
+        return LabelFit.of_numbers(problem._scales_targets(data), data, of_server or problem.given_encoding)
 
     @override
     def table(self, outputs: Tensor, encoding: Encoding, interface: ModelInterface, mask: Any) -> pd.DataFrame:

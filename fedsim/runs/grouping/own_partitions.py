@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from fedsim.runs.grouping.evidence import Evidence, add_evidence
 from fedsim.runs.grouping.run_values import DATA_HASH, ComparedSettings
-from fedsim.runs.provenance.loaded_data import EXAMPLES
+from fedsim.runs.provenance.loaded_data import EXAMPLES, compared_sha256
 
 BY_SEED = "one for each seed"
 """The beginning of the value that replaces the partitions of such runs."""
@@ -44,7 +44,7 @@ def join_partitions(settings: Sequence[ComparedSettings], evidence: Sequence[Evi
 
 def _candidates(settings: Sequence[ComparedSettings], evidence: Sequence[Evidence]) -> list[_Candidate]:
     runs = [each.run for each in evidence]
-    examples = {str(run.manifest.get(DATA_HASH)): run.manifest[EXAMPLES] for run in runs if EXAMPLES in run.manifest}
+    examples = {compared_sha256(run.manifest): run.manifest[EXAMPLES] for run in runs if EXAMPLES in run.manifest}
     candidates = []
     for own, each in zip(settings, evidence, strict=True):
         if mask := _without_partition(own.values, examples):

@@ -20,6 +20,7 @@ from fedsim.runs.guarantee import NEIGHBOURS, Guarantee
 from fedsim.runs.preparation import example_privacy as examples
 from fedsim.runs.preparation.noise_level import choose_noise, warn_of_spare_noise
 from fedsim.runs.preparation.private_plan import warn_of_uncertain_plan
+from fedsim.runs.preparation.problem import is_private
 from fedsim.runs.provenance.identity import vector_sha256
 from fedsim.runs.provenance.initial_privacy import (
     CHOICE,
@@ -39,15 +40,6 @@ from fedsim.strategy import Synchronous
 REMEDIES = {
     **examples.REMEDIES,
     **GAPS,
-    "pooled scaling": (
-        "one client changes the inputs of all; for images give a public data.mean and data.std, else scale by public "
-        "constants, and set data.scaling=none"
-    ),
-    "pooled categories": "a client's own value adds a feature; encode such columns by a public list of values",
-    "pooled fill values": "they are means or medians of all clients; fill the gaps by public constants",
-    "pooled class weights": "they count the labels of all clients; give problem.class_weights as public numbers",
-    "pooled target scaling": "it uses the targets of all clients; scale them by public constants",
-    "pooled intervals": "they are quantiles of all clients' events; give problem.intervals as a list of public times",
     "the losses that select clients": "they are sent without noise; set selection=random",
     "the server's examples": "the server uses them without noise; give it public data as problem.server_examples",
     "colluding attackers": "they see honest updates without noise; set privacy.noise_by=client",
@@ -70,9 +62,8 @@ def prepare_privacy(sim: Simulation) -> None:
         ConfigError: if the strategy does not use a plain mean of updates with equal weights, if the privacy budget is
             too small for a single update, or if no noise can be chosen for ``privacy.epsilon``.
     """
-    privacy, accountant = sim.channel.privacy, sim.channel.accountant
-    problem = sim.problem
-    if (privacy.active or sim.strategy.adds_noise) and isinstance(problem, LabelledProblem) and problem.encoding:
+    privacy, accountant, problem = sim.channel.privacy, sim.channel.accountant, sim.problem
+    if is_private(sim.strategy, privacy) and isinstance(problem, LabelledProblem) and problem.encoding:
         # The encoding is saved and sent to nodes, and each end of a range is the value of one person.
         inputs = {key: each for key, each in problem.encoding.inputs.items() if key != RANGES}
         problem.encoding = replace(problem.encoding, inputs=inputs)

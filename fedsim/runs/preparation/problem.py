@@ -7,9 +7,11 @@ from typing import Any
 
 from torch import nn
 
+from fedsim.communication.privacy import Privacy
 from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.core.release_keys import DRAWN_NUMBERS
+from fedsim.data.fitting import Fit
 from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model
@@ -35,6 +37,11 @@ def needs_of(strategy: Strategy) -> RunNeeds:
     )
 
 
+def is_private(strategy: Strategy, privacy: Privacy) -> bool:
+    """Return whether a run adds noise for differential privacy."""
+    return privacy.active or strategy.adds_noise
+
+
 def arithmetic_of(pool: Pool) -> Arithmetic:
     """Return the fastest code of a pool."""
     is_cpu = pool.device == "cpu"
@@ -43,7 +50,7 @@ def arithmetic_of(pool: Pool) -> Arithmetic:
 
 def prepare_problem(
     problem: Problem, strategy: Strategy, arithmetic: Arithmetic, clients: int, randomness: Randomness, initial: Any,
-    resumed: Any, split: GivenSplit | None = None,
+    resumed: Any, fit: Fit, split: GivenSplit | None = None,
 ) -> None:  # fmt: skip
     """Prepare a problem for a strategy. Nodes get the server's ``split``; also see :func:`prepare_encoded`."""
     if isinstance(problem, Supervised):
@@ -51,7 +58,7 @@ def prepare_problem(
         vars(problem)["_given_split"] = split or split_to_keep(problem, clients, randomness.seed, initial, resumed)
     if isinstance(problem, LabelledProblem):
         problem._sorts_names = not isinstance(resumed, Path) or DRAWN_NUMBERS not in load_continuable(resumed).manifest
-    prepare_encoded(problem, clients, randomness, initial, resumed)
+    prepare_encoded(problem, clients, randomness, initial, resumed, fit)
     if not isinstance(resumed, Path) and (seed := split_seed(problem)) is not None and split is None:
         warn_once(f"initial={initial}: takes partition.seed={seed} from its run, to hold out the same examples")
     if arithmetic.winograd:

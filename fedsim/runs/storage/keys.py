@@ -30,6 +30,7 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
   ``centralized`` and ``local``, and whether the optimum is known
 - ``labels_sha256``: for the user's data, a hash of all training labels and one of all test labels, which show a run
   with ``initial=`` that the split has changed
+- ``plain_data_sha256``: for data that were fitted on public test examples, their hash in a run without privacy
 - ``examples_sha256``: if the data name their clients, a hash of the examples that is the same for all partitions
 - ``settings``, ``about_settings``, ``layers_sha256``: the class and the arguments of each part; their defaults and the
   ``evidence`` in the user's objects; a hash of the module's layers

@@ -15,7 +15,8 @@ from torch import Tensor
 
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.files import open_plain, write
-from fedsim.problems import Problem
+from fedsim.data.fitting import Fit
+from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.pretrained.hub import quietly
 from fedsim.problems.sharing import UNTRAINED
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
@@ -36,6 +37,9 @@ def write_model(path: Path, problem: Problem, model: Tensor, frozen_sha256: str 
     metadata = {FROZEN_HASH: frozen_sha256} if lacks_frozen else {}
     if problem.sharing is not None and not len(model):
         metadata[UNTRAINED] = "true"
+    if isinstance(problem, LabelledProblem) and problem.encoding:  # for a copy of the file, without its encoding
+        fit = Fit.of(problem.encoding)
+        metadata |= {name: "true" for name in ("scales_features", "scales_targets") if getattr(fit, name)}
     write(path, _file_parts(problem.saved_tensors(model), metadata))
 
 

@@ -26,6 +26,7 @@ from fedsim.core.process.settings import process_settings
 from fedsim.core.repeats import run_warnings
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
+from fedsim.data.fitting import FIT
 from fedsim.data.loading import LOADER, load_and_hash
 from fedsim.data.tables.folders import matches
 from fedsim.sweeps.one_run.temporary import temporary_folder
@@ -74,7 +75,7 @@ class _SharedLoader:
     def __call__(self, source: Any, targets: str, encoding: Encoding | None) -> tuple[Dataset, str]:
         if source is not self._source or encoding is not None or getattr(source, "lazy", False):
             return load_and_hash(source, targets, encoding)
-        key = repr([self._settings, targets, process_settings()])
+        key = repr([self._settings, targets, FIT.get(), process_settings()])
         path = self._folder / hashlib.sha256(key.encode()).hexdigest()
         if path.exists():
             data, sha256, warned = torch.load(path, mmap=True, weights_only=False)  # only this user can write here

@@ -170,6 +170,7 @@ def test_texts_are_shared_too(words: str) -> None:
     Path("texts.csv").write_text("a,y\n" + "".join(f"text {n},class {n % 2}\n" for n in range(20)))
     assembly = Assembly(*compose_run([*SMALL, "data=table", "data.path=texts.csv", *words.split()], Path.cwd()))
     with sharing_data(), with_shared_data(assembly):
-        (loaded, _), (shared, sha256) = (assembly.problem._load_data() for _ in range(2))
+        problem = assembly.problem
+        (loaded, _), (shared, sha256) = (loading.LOADER.get()(problem.data, problem.targets, None) for _ in range(2))
         assert any(DATA_FOLDER.get().iterdir())
     assert loading.content_sha256(shared) == loading.content_sha256(loaded) == sha256
