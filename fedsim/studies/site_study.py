@@ -64,6 +64,8 @@ def for_the_data(study: Study, given: Mapping[str, Any], trust: bool) -> tuple[S
     metric = _first_metric(problem)
     if data.targets == "classes" and data.classes == 2 and "problem.metrics" not in given:
         metric, own["problem.metrics"] = "auc", ["auc", "accuracy"]
+    if data.targets == "numbers":
+        own["problem.scale_targets"] = True
     if "local.lr" not in given and (stable := _stable_rate(data)) < settings.get("local.lr", 0):
         settings["local.lr"] = stable
     return replace(study, settings=settings | own | settings, metric=metric), warnings

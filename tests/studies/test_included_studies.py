@@ -126,7 +126,7 @@ def clinics() -> pd.DataFrame:
     [
         ({}, "auc", {"clients": 3, "cohort": 3, "data.folds": 5}),
         ({"data.path": "all.csv"}, "auc", {"clients": 2, "data.client": "Hospital"}),
-        ({"data.label": "a", "problem": "regression"}, "mean_absolute_error", {"clients": 3}),
+        ({"data.label": "a", "problem": "regression"}, "mean_absolute_error", {"problem.scale_targets": True}),
         ({"data.time": "b", "problem.metrics": "brier_score"}, "brier_score", {"data.folds": None}),
         ({"data.hold_out": "site1", "cohort": 1}, "auc", {"clients": 2, "cohort": 1}),
     ],

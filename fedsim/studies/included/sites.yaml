@@ -5,6 +5,7 @@ settings:
   data.client: file
   data.folds: 5
   data.fill: median
+  data.scaling: features
   partition: natural
   model: logistic
   problem.validation: 0
