@@ -5,33 +5,37 @@ A key that a record or a case lacks has its default, and needs no line here.
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.formats.upgrade import format_of
-
-
-def upgraded_record(content: Mapping[str, Any], path: Path, is_tuned: bool) -> dict[str, Any]:
-    """Return the content of a study's record, which is empty if the file ``path`` does not exist, as before 0.6.0.
-
-    Raises:
-        FormatError: if a newer release has written it.
-    """
-    record = dict(content)
-    if format_of(content, path) < 3 and is_tuned and not record.get("default_by"):
-        record["default_by"] = "final"  # the only default before 0.7.0, which first recorded it
-    return record
+from fedsim.core.files import read_text
 
 
 def upgraded_base(content: Mapping[str, Any], path: Path) -> Mapping[str, Any]:
     """Return the content of a study file that is a base.
 
     The key ``chosen`` marks its values as tuned. Up to 0.10.0, a ``chosen.yaml`` only had it if the study had cases.
+    Up to 0.13.0, its criterion was not under ``tuning``, but in the record of its folder.
     """
-    if path.name == "chosen.yaml" and "base" not in content:
-        return {"chosen": {}, **content}
-    return content
+    if path.name != "chosen.yaml" or "base" in content:
+        return content
+    if by := _criterion_of_folder(path.parent):
+        content = {"tuning": {"by": by}, **content}
+    return {"chosen": {}, **content}
+
+
+def _criterion_of_folder(folder: Path) -> str | None:
+    record = {}
+    with contextlib.suppress(OSError, ValueError, TypeError):  # it may be damaged, and there was none before 0.6.0
+        record = dict(json.loads(read_text(folder / ".fedsim-study.json")))
+    if by := record.get("stated_by") or record.get("default_by"):
+        return str(by)
+    if "format" not in record and (folder / "tuning.md").exists():
+        return "final"  # the only default before 0.7.0, which first recorded it
+    return None
 
 
 def is_tuning_of_study(multirun: Any) -> bool:

@@ -11,8 +11,7 @@ from fedsim.core import FORMAT
 from fedsim.core.errors import ConfigError
 from fedsim.core.files import write
 from fedsim.core.warning_kinds import Warned
-from fedsim.formats.studies import upgraded_record
-from fedsim.runs.grouping.study_plan import TUNING, TUNING_FILE
+from fedsim.formats.upgrade import format_of
 from fedsim.runs.results import read_mapping
 
 STUDY_RECORD = ".fedsim-study.json"
@@ -27,10 +26,7 @@ class StudyRecord(NamedTuple):
         failed: the name of each failed final run, its label, its method and its scenario.
         targets: the target of each scenario as a text, from before the first final result.
         claims: the conditions of each claim from that time.
-        default_by: the default of ``tuning.by`` in this folder; empty before its first tuning, unless it has values
-            from a tuned base.
         default_seed: the default of ``tuning.seeds`` in this folder; None until it is tuned with one.
-        stated_by: the ``tuning.by`` that its last tuning has stated; empty for the default.
     """
 
     warnings: Sequence[str] = ()
@@ -39,16 +35,14 @@ class StudyRecord(NamedTuple):
     failed: Sequence[Sequence[str]] = ()
     targets: Mapping[str, str] = {}
     claims: Mapping[str, Mapping[str, str]] = {}
-    default_by: str = ""
     default_seed: int | None = None
-    stated_by: str = ""
 
     @classmethod
     def read(cls, folder: Path) -> StudyRecord:
         """Return the record of a study, which is empty without its file; raise a ConfigError if it is damaged."""
         path = folder / STUDY_RECORD
         content = read_mapping(path) if path.is_file() else {}
-        content = upgraded_record(content, path, has_tuning(folder))
+        format_of(content, path)  # rejects the record of a newer release
         record = cls(**{name: content[name] for name in cls._fields if name in content})
         topics, severities = content.get("topics", {}), content.get("severities", {})
         if not (
@@ -75,11 +69,6 @@ class StudyRecord(NamedTuple):
             write(folder / STUDY_RECORD, [json.dumps(content, indent=1).encode()])
         except OSError as error:
             raise ConfigError(f"out={folder}: cannot be written: {error.strerror or error}") from None
-
-
-def has_tuning(folder: Path) -> bool:
-    """Return whether the study in a folder has begun to tune its methods."""
-    return any((folder / each).exists() for each in (TUNING, TUNING_FILE))
 
 
 def _with_topic(line: str, topics: Mapping[str, Sequence[str]], severities: Mapping[str, float]) -> str:

@@ -30,8 +30,8 @@ def on_base(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return a study together with its ``base``, which is the content of a study, an included one's name, or None.
 
     Shared settings and those of each method are replaced one by one, and most other keys as a whole. The result also
-    has ``layers``, ``method_layers`` and ``replaced_methods`` for :class:`Study`, and may have the base's ``tuned``.
-    Its methods still include those that are ``left_out``, because variants may name them.
+    has ``layers``, ``method_layers`` and ``replaced_methods`` for :class:`Study`, and may have the base's ``tuned``
+    values and their ``criterion``. Its methods still include those that are ``left_out``, which variants may name.
     """
     content = as_mapping("study", content, (*STUDY_KEYS, "base", *IMPORT_KEYS))
     name, settings = content.pop("base", None), sections.flat_settings("settings", content.get("settings"))
@@ -48,6 +48,9 @@ def on_base(content: Mapping[str, Any]) -> dict[str, Any]:
         methods = sections.read_methods(base.get("methods"))
         values = TunedValues(sections.read_chosen(base["chosen"], methods), list(scenarios), old_vary)
         base["tuned_base"] = TunedBase({label: without_like(each) for label, each in methods.items()}, values.in_case)
+        tuning = as_mapping("tuning", base.get("tuning"))
+        base["criterion"] = {key: tuning[key] for key in ("by", "metric") if key in tuning}
+        base["tuning"] = {key: each for key, each in tuning.items() if key not in base["criterion"]}
     if "chosen" in base or "chosen" in content or "tuned" not in base:
         chosen = sections.read_chosen(base.pop("chosen", None), as_mapping("methods", base.get("methods")))
         base["tuned"] = TunedValues({} if "chosen" in content else chosen, list(scenarios), old_vary)

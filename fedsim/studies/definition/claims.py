@@ -115,6 +115,8 @@ def changed_conditions(claim: Claim, study: Study, old: Mapping[str, Any], new: 
     """Return the names of the conditions that differ, without shared settings that each run of the claim replaces."""
     methods = [each for each in study.methods if each.label in (claim.method, *claim.against)]
     replaced = set.intersection(*(each.own_keys for each in methods)) | set(study.vary)
+    if all(len(each.points) == 1 for each in methods):  # the tuning then chooses nothing
+        replaced.add("tuning")
     if study.scenarios:
         labels = claim.scenarios or study.scenarios
         replaced |= set.intersection(*(set(study.scenarios[label].settings) for label in labels))

@@ -63,6 +63,9 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     extends_as_base = "tuning" not in written and not any(key.startswith("tuning.extend") for key in changes)
     _replace_sections(content, changes)
     tuning = sections.read_tuning(content.get("tuning"), changes)
+    states_criterion = "by" in tuning or tuning.get("metric") is not None
+    if not states_criterion:  # an added method must not be tuned better than those of a chosen.yaml
+        tuning |= content.get("criterion", {})
     vary = sections.read_vary(content.get("vary"), changes)
     keeps_target = "target" not in changes
     _replace_seeds_and_target(content, changes)
@@ -110,11 +113,21 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         prune=check_bool("tuning.prune", tuning.get("prune", False)),
         baseline=sections.read_baseline(content.get("baseline"), methods),
     )
+    if not states_criterion:
+        study = replace(study, by=_unstated_criterion(study))
     _check_size(study)
     _check_tuning(study)
     if "tuned" in content and not study.chosen:
         return replace(study, chosen=content["tuned"].for_cases_of(study))
     return study
+
+
+def _unstated_criterion(study: Study) -> str:
+    """Return the ``tuning.by`` of a study that states none: that of its ``chosen.yaml``, or else as it is ranked."""
+    by = study.by
+    if study.has_default_tuning:
+        by = "late" if study.rank_by == "late" else "speed"
+    return "late" if study.lacks_target_for(by) else by
 
 
 def _metric(value: Any) -> str | None:

@@ -154,7 +154,7 @@ class Study:
     inherited_labels: Sequence[str] = field(default=(), compare=False, repr=False)
     """The keys that it labels. They may belong to methods that are left out."""
     has_default_tuning: bool = field(default=False, compare=False, repr=False)
-    """Whether neither the criterion nor the metric of the tuning is given. ``by`` is then set when the study starts."""
+    """Whether neither the study nor a base states the criterion or the metric of the tuning."""
     limitations: Sequence[Limitation] = field(default=(), compare=False)
     extend: int | Mapping[str, int] = 0
     """How many values the tuning may add to each key of a grid, or to the named keys."""
@@ -200,13 +200,16 @@ class Study:
                 values for each fold: then it keeps its grid.
             cases: the labels of the cases.
         """
-        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), None
+        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), dict[str, Any]()
+        if not self.has_default_tuning or any(len(each.points) > 1 for each in self.methods):
+            tuning["by"] = self.by  # for the grids of a study that builds on this one
+        if self.tuning_metric is not None:
+            tuning["metric"] = self.tuning_metric
         for each in self.methods:
             settings = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
             if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
                 methods[each.label] = settings | {"grid": each.grid}
-                tuning = {"seeds": list(self.tuning_seeds), "by": self.by, "metric": self.tuning_metric}
-                tuning |= self.search_options
+                tuning |= {"seeds": list(self.tuning_seeds), **self.search_options}
             elif all(label_in(each.label, case) in chosen for case in cases):
                 methods[each.label] = settings
                 for case in cases:

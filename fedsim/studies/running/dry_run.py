@@ -50,7 +50,7 @@ def dry_study(
     """
     folder = given_folder or unused_folder()
     cache = DryCache(plan, FolderProgram(folder, allow_changes, redo, is_dry=True), bases)
-    stages = Stages(plan, folder, launch, cache, bases)
+    stages = Stages(plan, folder, launch, cache)
     if others := other_versions(folder, job_versions(cache.versions())):
         print_warning(f"{conflict_text(folder, others)}; this one would wait, and repeat that job's later runs, too")
         cache.waits = True

@@ -35,7 +35,6 @@ from fedsim.studies.running.planner import Planner, chosen_values, final_runs
 from fedsim.studies.running.stage_runs import Launcher as Launcher
 from fedsim.studies.running.stage_runs import StageRuns
 from fedsim.studies.running.tuning import Tuning
-from fedsim.studies.running.tuning_criterion import DefaultCriterion
 from fedsim.sweeps.one_run.run_lines import print_hints
 from fedsim.sweeps.one_run.stops import Stop, StoppedError
 
@@ -53,8 +52,8 @@ class Beginning(NamedTuple):
 class Stages:
     """Runs the two stages of a study, and collects their warnings and failures. ``cache`` has its stored runs."""
 
-    def __init__(self, plan: Plan, folder: Path, launch: Launcher, cache: RunCache, bases: Sequence[Path] = ()) -> None:
-        self.cache, self._bases = cache, bases
+    def __init__(self, plan: Plan, folder: Path, launch: Launcher, cache: RunCache) -> None:
+        self.cache = cache
         self.plan, self.study, self.folder, self.launch = plan, plan.study, folder, launch
         self.warnings = [line for line in plan.printed if line not in plan.notes]
         self.failed: list[str] = []
@@ -85,13 +84,11 @@ class Stages:
 
     def begin(self) -> Beginning:
         """Prepare the stages and :attr:`planner`. Only the cache may change the folder."""
-        self._criterion = DefaultCriterion(self.plan, self.folder, self._bases)
-        self.study = self._criterion.applied_to(self.study)
-        record = self._criterion.noted_in(first_plan(self.study, self.folder, self.plan.rerun))
-        if self._criterion.is_tuned and self.study.has_default_seed:
+        record = first_plan(self.study, self.folder, self.plan.rerun)
+        if self.plan.is_tuned and self.study.has_default_seed:
             record = record._replace(default_seed=self.study.tuning_seeds[0])
         study, caveats = with_marks(self.study, record)
-        for line in (*self.plan.warnings, *self._criterion.warnings(), *caveats):
+        for line in (*self.plan.warnings, *caveats):
             self._warn(line)
         cache = self.cache
         cache.update()
@@ -121,13 +118,9 @@ class Stages:
         record.write(self.folder)  # a study that is stopped may have results, too
         self._store(foreseen)
         if given is not None:
-            given = given._replace(overrides=[*given.overrides, *self._criterion.overrides()])
             given.write(self.folder, makes_runs=self.cache.has_returned or not self._is_done(foreseen))
         tuning = Tuning(self.plan, self.study, tuning_runs, self._warn)
         choices = tuning.run()
-        caveats = [*caveats, *self._criterion.caveats(tuning)]
-        for line in caveats:
-            self._warn(line)
         self.print_held()
         self.failed += tuning_runs.failed.values()
         chosen, decided = chosen_values(self.plan, choices), self.planner.after(tuning, choices)

@@ -119,11 +119,11 @@ class Tuning:
         return [each for each in self._searches if each.method.case == case.label]
 
     def _set_criterion(self, case: Case, runs: Sequence[Run]) -> Criterion:
-        self._criteria[case.label] = self._criterion(case, runs, self._study.by)
+        self._criteria[case.label] = self._criterion(case, runs)
         return self._criteria[case.label]
 
-    def _criterion(self, case: Case, runs: Sequence[Run], by: str) -> Criterion:
-        study = self._study
+    def _criterion(self, case: Case, runs: Sequence[Run]) -> Criterion:
+        study, by = self._study, self._study.by
         if study.tuning_metric is not None:
             return criterion_for(runs, by, study.tuning_metric, None, None, self._warn, study.in_a_row)
         level = case.targets[0] if case.targets else None
@@ -145,35 +145,15 @@ class Tuning:
         """Return :attr:`Case.tuned_by`."""
         if (criterion := self._criteria.get(case.label)) is None:
             return ""
-        # A report notes that tuning and ranking differ. That is needless if both choose the same values.
-        if self._study.has_default_tuning and not self._chosen_otherwise(case, suitable := self._as_ranked(case)):
-            criterion = suitable
         # Without `rank_by`, the final runs decide whether a report ranks by time or by rounds.
         along_time = criterion.by == "speed" and criterion.cost == "time"
-        if along_time and self._chosen_otherwise(case, replace(criterion, cost="rounds")):
+        if along_time and self._chooses_otherwise(case, replace(criterion, cost="rounds")):
             return f"time {criterion.column}"
         return f"{criterion.by} {criterion.column}"
 
-    def slowed(self) -> list[str]:
-        """Return the labels of the methods for which ``speed`` would choose other values than the criterion in use."""
-        labels = []
-        for case in self._cases:
-            if case.label in self._criteria and (suitable := self._as_ranked(case)).by == "speed":
-                labels += [each.method.label for each in self._chosen_otherwise(case, suitable)]
-        return list(dict.fromkeys(labels))
-
-    def _as_ranked(self, case: Case) -> Criterion:
-        """Return the criterion that suits the ranking of a case."""
-        runs = [run for each in self._of(case) for trial in each.trials if trial.result for run in trial.result.runs]
-        if not runs:
-            return self._criteria[case.label]
-        return self._criterion(case, runs, "late" if self._study.rank_by == "late" else "speed")
-
-    def _chosen_otherwise(self, case: Case, other: Criterion) -> list[Search]:
+    def _chooses_otherwise(self, case: Case, other: Criterion) -> bool:
         used = self._criteria[case.label]
-        if used == other:
-            return []
-        return [each for each in self._of(case) if each.choice(other).best is not each.choice(used).best]
+        return any(each.choice(other).best is not each.choice(used).best for each in self._of(case))
 
     def trials_text(self, case: Case) -> str:
         """Return :attr:`Case.trials`."""
