@@ -26,7 +26,6 @@ class StudyRecord(NamedTuple):
         failed: the name of each failed final run, its label, its method and its scenario.
         targets: the target of each scenario as a text, from before the first final result.
         claims: the conditions of each claim from that time.
-        default_seed: the default of ``tuning.seeds`` in this folder; None until it is tuned with one.
     """
 
     warnings: Sequence[str] = ()
@@ -35,7 +34,6 @@ class StudyRecord(NamedTuple):
     failed: Sequence[Sequence[str]] = ()
     targets: Mapping[str, str] = {}
     claims: Mapping[str, Mapping[str, str]] = {}
-    default_seed: int | None = None
 
     @classmethod
     def read(cls, folder: Path) -> StudyRecord:
@@ -50,7 +48,6 @@ class StudyRecord(NamedTuple):
             and isinstance(record.failed, list | tuple)
             and all(_are_texts(each) and len(each) == 4 for each in record.failed)
             and isinstance(record.claims, dict)
-            and isinstance(record.default_seed, int | None)
             and all(isinstance(each, dict) for each in (topics, severities, record.targets, *record.claims.values()))
             and all(_are_texts(each) and len(each) == 2 for each in topics.values())
             and all(isinstance(each, int | float) for each in severities.values())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import prod
@@ -28,8 +29,9 @@ FIRST_TUNING_SEED = 100
 
 
 def default_tuning_seed(final_seeds: Iterable[int]) -> int:
-    """Return the tuning seed of a new folder."""
-    return max(FIRST_TUNING_SEED, max(final_seeds) + 1)
+    """Return the first seed from ``FIRST_TUNING_SEED`` on that is no final seed. Further final seeds rarely move it."""
+    taken = set(final_seeds)
+    return next(seed for seed in itertools.count(FIRST_TUNING_SEED) if seed not in taken)
 
 
 def read_study(content: Any, changes: Mapping[str, Any]) -> Study:

@@ -162,7 +162,7 @@ class Study:
     is_included: bool = field(default=False, compare=False, repr=False)
     """Whether the file is one of fedsim's."""
     has_default_seed: bool = field(default=False, compare=False, repr=False)
-    """Whether ``tuning.seeds`` is not given. A folder then keeps the seed with which it was tuned."""
+    """Whether ``tuning.seeds`` is not given."""
     variant_layers: Mapping[str, Sequence[Mapping[str, Any]]] = field(default_factory=dict, compare=False, repr=False)
     """For each method with ``like``, the settings of those that it builds on, and last its own."""
     tuned_base: TunedBase | None = field(default=None, compare=False, repr=False)

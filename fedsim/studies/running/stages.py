@@ -85,8 +85,6 @@ class Stages:
     def begin(self) -> Beginning:
         """Prepare the stages and :attr:`planner`. Only the cache may change the folder."""
         record = first_plan(self.study, self.folder, self.plan.rerun)
-        if self.plan.is_tuned and self.study.has_default_seed:
-            record = record._replace(default_seed=self.study.tuning_seeds[0])
         study, caveats = with_marks(self.study, record)
         for line in (*self.plan.warnings, *caveats):
             self._warn(line)
