@@ -1,4 +1,4 @@
-"""Finds the new methods of a study that lack values of the ``chosen.yaml`` on which it builds."""
+"""Rejects the new methods of a study that lack values of the ``chosen.yaml`` on which it builds."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ from omegaconf import OmegaConf
 from fedsim.configuration.choices import default_name
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.inheritance import merged
+from fedsim.core.errors import ConfigError
 from fedsim.studies.definition.cases import cases_of
 from fedsim.studies.definition.study import Method, Study, TunedBase
 from fedsim.sweeps.one_run.shared_settings import key_of
 
 
-def untuned_line(study: Study, composer: Composer, overrides_of: Callable[[Method], Sequence[str]]) -> str | None:
-    """Return a warning that names each such method and setting; None if there is none."""
+def check_tuned(study: Study, composer: Composer, overrides_of: Callable[[Method], Sequence[str]]) -> None:
+    """Raise a ConfigError that names each such method and setting."""
     if (base := study.tuned_base) is None:
-        return None
+        return
     found: dict[str, set[str]] = {}
     for case, alone in cases_of(study):
         for method in alone.methods:
@@ -25,11 +26,10 @@ def untuned_line(study: Study, composer: Composer, overrides_of: Callable[[Metho
                 keys = set(_untuned_keys(base, case.scenario, alone, method, composer, overrides_of(method)))
                 found.setdefault(method.label, set()).update(keys - {case.setting})
     if rows := [f"{label} ({', '.join(sorted(keys))})" for label, keys in found.items() if keys]:
-        return (
-            f"new methods keep defaults where the base has other values: {'; '.join(rows)}. The comparison may be "
-            "unfair; add 'like: LABEL' to start from a method of the base, or give these settings a value or a grid"
+        raise ConfigError(
+            f"new methods would keep defaults where the base has other values: {'; '.join(rows)}. For a fair "
+            "comparison, add 'like: LABEL' to start from a method of the base, or give these settings a value or a grid"
         )
-    return None
 
 
 def _untuned_keys(
