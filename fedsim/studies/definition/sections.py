@@ -274,10 +274,17 @@ def read_figure(value: Any) -> dict[str, Any]:
     return figure
 
 
+def check_count(key: str, values: Any) -> None:
+    """Reject a list or a range with more values than a sweep may have runs."""
+    if isinstance(values, list | range) and values[MAX_MEMBERS:]:
+        raise ConfigError(f"{key}: has more than {MAX_MEMBERS:,} values, give fewer")
+
+
 def read_seeds(key: str, value: Any) -> list[int]:
     """Return a list of distinct seeds. ``key`` names it in errors."""
     if not isinstance(value, list) or not value:
         raise ConfigError(f"{key}={value}: must be a list of seeds, such as [0, 1, 2]")
+    check_count(key, value)
     seeds = [check_int(key, parse_scalar(each)) for each in value]
     _check_distinct(key, seeds)
     return seeds
