@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Unpack
 
@@ -98,36 +97,24 @@ def main(
     is_whole_study = bool(study and study.cases) and not best
 
     has_table = table or (columns, value) != (None, None)
-    make = partial(
-        make_report, target=target, metric=metric, baseline=baseline, better=better, labels=labels, in_a_row=in_a_row,
-        allow_changes=allow_changes,
-    )  # fmt: skip
     with printed_at_the_end(output.folder and output.folder / "report.md") as warnings:
         warn = WithTopics(warnings.append)
         groups: Groups = {}
         tried: list[TextTable] = []
         if best:
             groups, tried = _best(directories, best, warn, by, metric, better, target, in_a_row, allow_changes)
-        report = make(groups or directories, warn=warn, warnings=warnings, extra_tables=tried)
+        report = make_report(
+            groups or directories, target=target, metric=metric, baseline=baseline, better=better, labels=labels,
+            warn=warn, warnings=warnings, extra_tables=tried, in_a_row=in_a_row, allow_changes=allow_changes,
+        )  # fmt: skip
         if has_table:
             show_table(report, report.table(columns, value=value), format, output.folder, overwrite)
-        elif format and is_whole_study and not (has_scenarios(directories) or report.claims or report._notice):
-            _print_without_the_study(report, make, directories, format)
         else:
             if report._notice and format in ("csv", "latex"):  # these cannot begin with a sentence
                 print_warning(report._notice)
             report.print(format)
     _write_and_announce(report, output, drawn, is_whole_study, has_table)
     return 0
-
-
-def _print_without_the_study(report: Report, make: partial[Report], directories: Sequence[str], format: str) -> None:
-    """Print all tables for programs, which have never had the target and the baseline of a study without claims."""
-    warnings: list[str] = []
-    plain = make(as_groups(directories, WithTopics(warnings.append)), warnings=warnings, warn=lambda _: None)
-    if plain.tables != report.tables:
-        print_warning(f"format={format}: prints tables without the study's target and baseline; files have them")
-    plain.print(format)
 
 
 def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
