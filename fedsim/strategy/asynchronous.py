@@ -8,6 +8,7 @@ from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_optional_int
 from fedsim.core.concurrency import Allowance
+from fedsim.core.introspection import argument_defaults
 from fedsim.federation import Federation
 from fedsim.strategy.base import Integers, Strategy
 
@@ -44,7 +45,9 @@ class Asynchronous(Strategy):
 
     @override
     def allowed_concurrency(self, fed: Federation) -> int | Allowance:
-        return Allowance(self.concurrency or fed.cohort, "strategy.concurrency")
+        if "concurrency" in argument_defaults(type(self)):
+            return Allowance(self.concurrency or fed.cohort, "strategy.concurrency")
+        return self.concurrency or Allowance(fed.cohort, "cohort")
 
     def local_steps(self, fed: Federation, clients: Integers) -> Integers | None:
         """Return how many local steps the next tasks of clients have, ``[k]``; None if the local rule decides it."""
