@@ -29,7 +29,6 @@ Departures  No others are known, there is no public code. The paper assumes for 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 
 import numpy as np
@@ -81,7 +80,6 @@ class AfaCd(Strategy):
     good_rate_times_staleness = 1.0  # c; measured with 50 and 100 clients on the default problem
     tasks_counted, tasks_counted_at = 0, -1.0  # A, and the time at which it was counted
     sum_of_auto_rates = 0.0
-    has_given_hint = False
 
     def __init__(
         self,
@@ -178,9 +176,6 @@ class AfaCd(Strategy):
                 step = step * self.jobs["train"].schedule((fed.updates - 1) // fed.cohort)
             fed.publish(fed.model + step, used=self.arrived)
             self.arrived = []
-            if not self.has_given_hint and (hint := _hint(self, fed)):
-                self.has_given_hint = True
-                logging.getLogger("fedsim").warning("hint: %s", hint)
 
     def gradient(self, fed: Federation) -> Tensor:
         """Return G = sum_{i in M} w_i G_i."""
@@ -204,20 +199,16 @@ class AfaCd(Strategy):
 
     @override
     def hint_after_run(self, fed: Federation) -> str | None:
-        return _hint(self, fed, suggested_time_limit(fed))
-
-
-def _hint(method: AfaCd, fed: Federation, budget: str | None = None) -> str | None:
-    """Return advice if updates are too stale for the default eta, or if there is a better ``budget``."""
-    staleness = round(max(method.tasks_counted, fed.in_flight) / (method.buffer_size or fed.cohort))
-    reasons, changes = [], []
-    if staleness >= 5 and method.server_lr == SERVER_LR and type(method.server) is PlainStep:
-        reasons.append(f"updates are about {staleness} versions old, too old for the default server learning rate")
-        changes.append("strategy.server_lr=auto")
-    if budget:
-        reasons.append(f"{fed.updates} updates took only {fed.now:.2g} virtual seconds")
-        changes.append(budget)
-    return f"all clients train at once, so {', and '.join(reasons)}; try {' '.join(changes)}" if changes else None
+        """Return advice if updates were too stale for the default eta, or if there is a better budget."""
+        staleness = round(max(self.tasks_counted, fed.in_flight) / (self.buffer_size or fed.cohort))
+        reasons, changes = [], []
+        if staleness >= 5 and self.server_lr == SERVER_LR and type(self.server) is PlainStep:
+            reasons.append(f"updates are about {staleness} versions old, too old for the default server learning rate")
+            changes.append("strategy.server_lr=auto")
+        if budget := suggested_time_limit(fed):
+            reasons.append(f"{fed.updates} updates took only {fed.now:.2g} virtual seconds")
+            changes.append(budget)
+        return f"all clients train at once, so {', and '.join(reasons)}; try {' '.join(changes)}" if changes else None
 
 
 class AfaCs(AfaCd):
