@@ -263,7 +263,8 @@ class LabelledProblem(Problem):
                 f"was split off {data.name}; give the data a test set of their own"
             )
         spread = self.partition.split(table, self.clients, randomness)
-        if natural_ids is not None and self.clients > 1 and _ignores_natural_clients(self.partition):
+        clients_matter = self.clients > 1 and not getattr(self.data, "may_be_mixed", False)
+        if natural_ids is not None and clients_matter and _ignores_natural_clients(self.partition):
             count = len(np.unique(natural_ids))
             warn_once(
                 f"{data.name}: has {counted(count, 'natural client')}, whose examples {type(self.partition).__name__} "
