@@ -76,8 +76,9 @@ def test_the_processes_of_both_stages_of_a_study_print_each_warning_once(capsys,
     fedsim.compare({"settings": settings, "budget": {"rounds": 2}, "seeds": [0], "methods": methods}, out="s", jobs=2)
     printed, logs = capsys.readouterr().err, [path.read_text() for path in Path("s").rglob("run.log")]
     assert printed.count("UserWarning: of a library") == 1
-    for part in ("examples to no client", "local.slip=2", "examples are held out"):
+    for part in ("examples to no client", "local.slip=2"):
         assert [text.count(part) for text in (printed, *logs)] == [1] * 4
+    assert [text.count("examples are held out") for text in (printed, *logs)] == [0, 1, 1, 1]
 
 
 def test_a_study_counts_the_warnings_that_have_other_numbers(capsys):

@@ -31,6 +31,8 @@ from fedsim.runs.settings import is_command
 MAXIMUM_NAMED = 3
 """Maximum number of groups that a warning names."""
 
+EARLIER_RELEASE = "runs are from an earlier release; CHANGELOG.md lists the results that were corrected since"
+
 _EVEN_IF_MISSING = ("fedsim", "python", "machine", "code", *GPU_KEYS, "fused_attention")
 
 
@@ -75,7 +77,7 @@ def release_warnings(groups: Mapping[str, Sequence[Run]]) -> list[str]:
             if (begun_by or release) not in (None, __version__):
                 earlier[label] = None
     if earlier:
-        labels["runs are from an earlier release; CHANGELOG.md lists the results that were corrected since"] = earlier
+        labels[EARLIER_RELEASE] = earlier
     return [about(named_groups(list(each)), line) for line, each in labels.items()]
 
 

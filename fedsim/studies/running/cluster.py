@@ -82,10 +82,10 @@ def _incomplete(runs: Sequence[PlannedRun], paths: Mapping[str, Path], inputs: I
     for run in runs:
         assembly, path = inputs.assembly(run.config, run.choices), paths[run.name]
         data = inputs.data_of(assembly)
-        about_data |= dict.fromkeys(opening_lines(assembly.problem))
         # Only its node can tell whether a stopped run can go on there.
         if next_action(assembly, path, allow_changes=True, data=data, warn=doubts.append) is not Action.SKIP:
             incomplete.append(run)
-    print_about_data(list(about_data), LiveProgress(""))
+            about_data |= dict.fromkeys(opening_lines(assembly.problem))
+    print_about_data(list(about_data), LiveProgress(""), in_study=True)
     print_alike_once(doubts)
     return incomplete

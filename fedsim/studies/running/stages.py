@@ -15,6 +15,7 @@ from fedsim.report.computed.choice import NO_VALUES, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.report.writing.warning_lines import print_by_kind
 from fedsim.runs import Run, is_complete, print_warning
+from fedsim.runs.grouping.origins import EARLIER_RELEASE
 from fedsim.runs.grouping.stored_study import plan_statuses
 from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.grouping.study_record import StudyRecord
@@ -74,7 +75,8 @@ class Stages:
             print_warning(line)
 
     def _hold_unless_shown(self, line: str) -> None:
-        if not line.endswith(tuple(self.plan.findings)):
+        # The launcher has named the runs of an earlier release.
+        if not line.endswith((*self.plan.findings, EARLIER_RELEASE)):
             self._held.append(line)
 
     def print_held(self, has_report: bool = True) -> None:
