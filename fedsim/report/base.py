@@ -187,15 +187,19 @@ class BaseReport(ABC):
         paragraphs = [[line] for line in (asides, *self.remarks) if line]
         return [*claim_paragraphs(self._shown_claims), *paragraphs, *self._blocks]
 
+    @property
+    def _noted_blocks(self) -> list[Block]:
+        """All details with the notes, and the cases of the warnings."""
+        return [*self._all_blocks, *([note] for note in self.notes), *warning_tables(self._warned)]
+
     def _markdown(self) -> str:
         """Return the content of ``report.md``."""
-        opening, details = self._opening, [*self._all_blocks, *warning_tables(self._warned)]
+        opening, details = self._opening, self._noted_blocks
         return f"{as_markdown(opening.blocks, opening.verdict)}\n## Details\n\n{as_markdown(details)}"
 
     def _repr_html_(self, figure: Figure | None = None) -> str:
         opening = self._opening
-        details = [*self._all_blocks, *([note] for note in self.notes), *warning_tables(self._warned)]
-        return as_cell(opening.blocks, (), figure or self.figure(), opening.verdict, details)
+        return as_cell(opening.blocks, (), figure or self.figure(), opening.verdict, self._noted_blocks)
 
     def _with_stated(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options of the study's figure, with the given ones in their place."""

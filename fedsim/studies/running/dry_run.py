@@ -57,6 +57,9 @@ def dry_study(
     begun = stages.begin()
     foreseen = stages.planner.foresee()
     stages.print_held(has_report=False)
+    for line in plan.notes:
+        if line not in plan.printed:
+            print_warning(line)
     pruned = {folder / run for each in foreseen.methods for run in each.pruned}
     runner = MemberRunner(allow_changes or isinstance(launch, ClusterLaunch))
     found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, runner, cache, pruned))
