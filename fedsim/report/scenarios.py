@@ -32,6 +32,7 @@ from fedsim.report.wording.opening import Aside, Block
 from fedsim.report.wording.paper import as_text_table, deciding_table, paper_tables
 from fedsim.report.wording.site_verdict import DATA_WARNINGS
 from fedsim.report.wording.tables import PaperTable, TextTable
+from fedsim.report.wording.target_verdict import missed_target
 from fedsim.report.wording.verdict import reservations
 from fedsim.report.writing.figures import (
     FIGURE_FILES,
@@ -113,6 +114,8 @@ class ScenarioReport(BaseReport):
         if not sentences:  # with one method, the varied setting is the question
             first, *others = ablation_verdict(self._ablations) or ["No case has two methods to compare."]
             sentences = [first, *map(Aside, others)]
+        if missed := missed_target(self._decided):
+            sentences.insert(0, missed)
         comparisons = [each.comparison for each in reports.values()]
         failed = list(dict.fromkeys(label for each in reports.values() for label in each.failed))
         caveats = [line for each in reports.values() for line in each._with_topics(each.caveats)]

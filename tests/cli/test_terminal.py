@@ -87,4 +87,5 @@ def test_a_study_and_its_later_report_print_each_kind_once(tmp_path, capsys):
     error, file = capsys.readouterr().err, tmp_path / "report.md"
     assert re.findall(r"edge of the grid.*?(\(.*)?\n", error) == [f"(2 such warnings in {file})"] * 2
     assert file.read_text().count("edge of the grid") == 2
-    assert error.count("ignores local.steps") == 1
+    assert "ignores local.steps" not in error
+    assert "Few: B ignores local.steps" in file.read_text()

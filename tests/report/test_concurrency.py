@@ -57,6 +57,16 @@ def test_clients_that_never_rest_train_for_the_whole_run() -> None:
     assert report.warnings[0].endswith("(Five: 5; Two: 2); for equal concurrency, set strategy.concurrency=5 for Two")
 
 
+class WithoutConcurrency(FedBuff):
+    def __init__(self, local: fedsim.LocalSGD | None = None) -> None:
+        super().__init__(local)
+
+
+def test_the_remedy_names_only_a_setting_that_the_method_has() -> None:
+    report = make_report({"Two": run(WithoutConcurrency()), "Five": run(FedBuff(concurrency=5))})
+    assert report.warnings[0].endswith("for equal concurrency, set cohort=5 for Two")
+
+
 def test_a_claim_has_the_warning_only_beside_a_rival_with_a_different_allowance() -> None:
     groups = {"Five": [run(FedBuff(concurrency=5))], "Two": [run(FedBuff())], "Same": [run(FedBuff(concurrency=5))]}
     claim = Claim("Better", "Five", ["Two", "Same", "Failed"], "final")

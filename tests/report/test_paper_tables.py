@@ -204,7 +204,7 @@ def test_the_folder_of_a_study_gets_the_verdict_of_the_study(groups, tmp_path, c
     assert main(["report", str(tmp_path)]) == 0
     assert " ".join(capsys.readouterr().out.split()).startswith(" ".join(wanted.verdict[:2]))
     assert main(["report", str(tmp_path), "--format", "csv"]) == 0
-    assert capsys.readouterr().out == make_report(groups).text("csv")
+    assert capsys.readouterr().out == wanted.text("csv")
     assert written == [(wanted.verdict, ["time", "ratios"], 0.2)] * 2
 
 

@@ -109,8 +109,8 @@ def test_the_numbers_are_those_of_the_run_files(groups):
             r"2 seeds\), but its lead over B is not significant\. .* C is behind, but not significantly after",
         ),
         ("A", 5, {}, "^A is the only method"),
-        ("AC", 5, {"target": 0.99}, "^A is sig.* in mean accuracy over .*; no method reaches 99 % validation accuracy"),
-        ("AC", 5, {"target": 1, "metric": "loss"}, "; the initial model already reaches loss <= 1"),
+        ("AC", 5, {"target": 0.99}, "^No method reaches 99 % validation accuracy. A is sig.* in mean accuracy over "),
+        ("AC", 5, {"target": 1, "metric": "loss"}, "^The initial model already reaches loss <= 1"),
         ("CA", 5, {"target": None, "metric": "loss"}, r"^A is sig.* in mean loss over .* C, is 0\.\d+ behind"),
         (
             "CA",

@@ -86,7 +86,7 @@ def test_the_range_of_gaps_is_ordered_by_number_and_not_as_text():
 
 def test_equal_methods_have_no_lead_and_no_runner_up():
     for text in (verdict(EQUAL), verdict(EQUAL, EQUAL), verdict(*[EQUAL | {"Third": runs(SLOW)}] * 2)):
-        assert re.search("FedAvg and Ours have the same .* Ours has significantly the best accuracy", text)
+        assert re.search("FedAvg and Ours are identical .* Ours has significantly the best accuracy", text)
         assert not re.search("runner-up|lead|No difference", text)
     assert f"The runner-up, FedAvg, needs {stats.gmean(2 * CLOSE / FAST):.2f} times as long in Skewed" in verdict(
         EQUAL | {"Third": runs(SLOW)}, dict(reversed(WON.items()))
@@ -131,8 +131,8 @@ def test_a_study_that_ranks_by_its_metric_says_that_the_initial_model_reaches_th
         " ".join(report_of_cases([Case(groups=WON, targets=[level], rank_by="late")], lambda _: None).verdict)
         for level in (0.2, 0.5, 0.9)
     ]
-    assert [re.findall("the initial model already|no method", each) for each in texts] == [
-        ["the initial model already"], [], ["no method"]
+    assert [re.findall("^The initial model already|^No method", each) for each in texts] == [
+        ["The initial model already"], [], ["No method"]
     ]  # fmt: skip
 
 
@@ -157,7 +157,7 @@ def test_a_leader_that_has_diverged_is_named_so_at_once_and_gets_no_advice_on_se
 
 def test_equal_leaders_with_a_distant_but_not_significant_rival_get_a_whole_sentence():
     text = verdict({"A": runs([40, 6, 90]), "B": runs([5, 6, 7]), "C": runs([5, 6, 7])})
-    assert re.match("No winner is established: B and C have the same .*, but are not significantly ahead of all", text)
+    assert re.match("No winner is established: B and C are identical .*, but are not significantly ahead of all", text)
 
 
 def test_the_legend_says_when_a_ratio_lacks_the_seeds_with_which_both_miss():

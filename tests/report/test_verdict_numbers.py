@@ -69,7 +69,7 @@ def test_a_clear_winner_is_compared_with_the_runner_up_and_with_the_baseline():
     low, high = np.exp(stats.ttest_rel(np.log(TENFOLD), np.log(A)).confidence_interval())
     assert sentences(by_time(C=TENFOLD, A=A, B=TWICE), baselines={"A": "C"}) == [
         "A is significantly the best of 3 methods in time to accuracy >= 0.5: 20.0 s (3 seeds).",
-        f"It beats each of the others (p = {p:.3f}, allowing for the choice of the winner).",
+        f"It beats each of the others, with p = {p:.3f} against its closest rival, B.",
         f"The runner-up, B, needs 2.00 times as long (95 % confidence interval {ratio_interval(TWICE, A)}).",
         "The baseline C needs 10.0 times as long "
         f"(95 % confidence interval {low:.2f} to {high:.1f}), which is significant.",
@@ -133,14 +133,14 @@ def test_a_label_loses_only_the_capital_of_a_plain_word(label, shown):
 
 
 @pytest.mark.parametrize(
-    ("level", "times", "end"),
-    [(0.5, [MISS], "; no method reaches accuracy >= 0.5."), (0.5, [0], "model already reaches accuracy >= 0.5."),
-     (None, [MISS], "(3 seeds)."), (0.5, None, "(3 seeds).")],
+    ("level", "times", "start"),
+    [(0.5, [MISS], "No method reaches accuracy >= 0.5. A"), (0.5, [0], "The initial model already reaches accuracy"),
+     (None, [MISS], "A is"), (0.5, None, "A is")],
 )  # fmt: skip
-def test_a_verdict_by_the_metric_says_why_the_target_does_not_decide(level, times, end):
+def test_a_verdict_by_the_metric_says_why_the_target_does_not_decide(level, times, start):
     others = {"time": Ranking(samples({"A": times}))} if times else {}
     first, *_ = sentences(by_accuracy(A=GOOD, B=POOR), "late", target=replace(HALF, level=level), others=others)
-    assert first.endswith(end)
+    assert first.startswith(start)
 
 
 def test_traffic_is_given_in_megabytes():
@@ -154,15 +154,15 @@ def test_traffic_is_given_in_megabytes():
     ("numbers", "expected"),
     [
         ({"A": A}, ["A is the only method to rank, with 20.0 s as its time"]),
-        ({"A": [5], "B": [5], "C": [6]}, ["A and B have the same time", "C, needs 1.20 times", "at least 5 seeds"]),
+        ({"A": [5], "B": [5], "C": [6]}, ["A and B are identical in time", "C, needs 1.20 times", "at least 5 seeds"]),
         ({"A": [5, 5], "B": [10, 10]}, ["could be tested", "B, needs 2.00 times as long.", "at least 5 seeds"]),
         (
             {"A": A, "B": A},
-            ["A and B have the same time", "No seed shows a difference in time to the target between A"],
+            ["A and B are identical in time"],
         ),
         (
             {"A": A, "B": A, "C": [9, 25, 50], "D": TENFOLD},
-            ["their lead over C is not significant.", "The next method, C,", "No seed shows"],
+            ["their lead over C is not significant.", "The next method, C,"],
         ),
         ({"A": A, "B": [9, 20, 50]}, ["its lead over B is not significant.", "(95 % confidence", "at least 5 seeds"]),
         ({"A": A, "B": [None, None, None, 200, 201]}, ["(2 to 3 seeds)", "p = ", "; the seeds are not paired)"]),
@@ -206,11 +206,12 @@ def test_only_a_lead_that_the_correction_has_undone_is_said_to_be_so():
     assert "correct" not in sentences(by_time(A=A, C=far))[1]
 
 
-def test_a_gap_that_only_the_spacing_of_evaluations_undoes_is_not_put_down_to_the_correction():
+def test_the_same_gap_with_all_seeds_has_the_interval_of_two_roundings():
     values = {label: dict.fromkeys("012", Value(time, step=4)) for label, time in (("A", 8), ("B", 12))}
+    error = stats.uniform.std() * np.hypot(4 / 8, 4 / 12) / np.sqrt(3)
+    low, high = np.exp(stats.t.interval(0.95, 2, np.log(1.5), error))
     assert sentences(Ranking(values, "time to target", relative=True))[1] == (
-        "The runner-up, B, needs 1.50 times as long (the gap is the same with all seeds, and may come from the spacing "
-        "of evaluations)."
+        f"The runner-up, B, needs 1.50 times as long (95 % confidence interval {low:.2f} to {high:.2f})."
     )
 
 
@@ -325,8 +326,13 @@ def test_an_unfinished_value_is_left_out_and_a_diverged_one_only_of_the_metric()
     found = ablations(row)
     assert [each.ranking.outsiders for each in found] == [["4"], ["3", "4"]]
     table = ablation_tables(found)[0]
-    assert [each[2:4] for each in cells(table)] == [["never reached", "-"], ["-", "-"], ["-", "0/3"], ["left out", "-"]]
-    assert (table.columns[2], table.caption.endswith("gives a bound.")) == ("Difference in s", True)
+    assert [each[2:4] for each in cells(table)] == [
+        ["never reached", "-"],
+        ["-", "-"],
+        ["-", "3 draws"],
+        ["left out", "-"],
+    ]
+    assert (table.columns[2], "gives a bound." in table.caption) == ("Difference in s", True)
     assert [each.measure for each in ablations(row[::2])] == ["time"]
 
 

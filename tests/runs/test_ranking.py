@@ -218,9 +218,9 @@ def test_a_constant_ratio_has_the_error_of_two_relative_roundings():
 
 
 @pytest.mark.parametrize("first_seed", [0, 9])
-@pytest.mark.parametrize(("budget", "is_tested"), [(19, False), (20, True)])
-def test_a_lead_is_tested_unless_the_leader_has_given_up_before_its_rival_arrived(budget, is_tested, first_seed):
-    ahead, behind = sample([1, 2, 1, 99], budget), sample([20, 20, 20, 20], first_seed=first_seed)
+@pytest.mark.parametrize(("budget", "is_tested"), [(19, False), (25, False), (100, True)])
+def test_a_lead_is_tested_unless_the_leader_misses_the_target_where_its_rival_reaches_it(budget, is_tested, first_seed):
+    ahead, behind = sample([1, 2, 1, 30], budget), sample([20, 20, 20, 20], first_seed=first_seed)
     for pair in (compare_pair(ahead, behind, relative=False), compare_pair(behind, ahead, relative=False)):
         assert (pair.p < 1) == is_tested
 

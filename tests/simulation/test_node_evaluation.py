@@ -157,4 +157,4 @@ def test_a_report_warns_if_it_ranks_by_a_metric_of_the_last_evaluation():
     for metric, count in (("nodes_loss", 1), ("loss", 0)):
         report = make_report(runs, metric=metric)
         assert sum("group end: only the last evaluation" in line for line in report.warnings) == count
-    assert "have the same mean" in str(report.verdict)
+    assert "are identical in mean" in str(report.verdict)

@@ -196,6 +196,12 @@ def test_the_error_is_of_the_order_of_the_grid() -> None:
     assert 5 < coarse / fine < 20
 
 
+def test_mixing_the_periods_of_its_own_data_is_no_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    small = ["problem.frequencies=13", "clients=4", "partition=iid", "strategy.steps=1", "rounds=1"]
+    run("slim_kl", "problem=gaussian_process", "data=temperatures", *small, out=tmp_path)
+    assert "natural clients" not in caplog.text
+
+
 def test_the_preset_learns_and_resumes(tmp_path: Path) -> None:
     def once(out: Path, **more: Any) -> fedsim.Run:
         small = ["problem.frequencies=13", "clients=3", "partition=natural", "strategy.steps=1", "rounds=4"]

@@ -204,11 +204,11 @@ def test_a_study_may_tune_with_a_final_seed_of_its_base() -> None:
     assert read_study(content, {}).seeds == others
 
 
-def test_a_method_that_ignores_a_shared_setting_is_named() -> None:
+def test_a_method_that_ignores_a_shared_setting_is_noted_without_a_warning() -> None:
     methods = {"FedAvg": {}, "FedCompass": {"strategy": "fedcompass"}}
     content = {"settings": {"problem": "quadratic", "local.steps": 5}, "budget": {"rounds": 1}, "methods": methods}
     plan = Plan(read_study(content, {}), [], True, False)
-    assert plan.printed == ["FedCompass ignores local.steps; it chooses its steps itself."]
+    assert (plan.printed, plan.notes) == ([], ["FedCompass ignores local.steps; it chooses its steps itself."])
 
 
 def splits_of(settings: dict, **methods: dict) -> dict:

@@ -44,7 +44,7 @@ def test_a_repeated_study_trains_nothing(release: str, capsys: pytest.CaptureFix
     before = models(copy(release, "study"))
     result = fedsim.compare("study.yaml", out="study/complete", jobs=1)
     assert models(Path("study")) == before
-    assert result.choices["FedAvg"].criterion.by == {"0.2.0": "final", "0.13.0": "late"}[release]
+    assert result.choices["FedAvg"].criterion.by == "late"
     assert "overwrite" not in capsys.readouterr().err
     assert json.loads(Path("study/complete", STUDY_RECORD).read_text())["format"] == FORMAT
 
@@ -91,6 +91,21 @@ def test_an_unfinished_study_without_files_of_its_own_is_a_study() -> None:
 def test_the_values_of_a_chosen_file_count_as_tuned() -> None:
     content, _ = with_bases({"base": str(unpacked("0.2.0") / "study/complete/chosen.yaml")}, ())
     assert content["base"]["chosen"] == {}
+
+
+@pytest.mark.parametrize(("release", "by"), [("0.2.0", "final"), ("0.13.0", "late")])
+def test_a_chosen_file_gets_the_criterion_of_its_folder(release: str, by: str) -> None:
+    file = unpacked(release) / "study/complete/chosen.yaml"
+    assert with_bases({"base": str(file)}, ())[0]["base"]["tuning"] == {"by": by}
+    assert "tuning" not in with_bases({"base": shutil.copy(file, ".")}, ())[0]["base"]
+
+
+def test_a_study_names_the_earlier_release_of_its_runs_once(capsys: pytest.CaptureFixture[str]) -> None:
+    copy("0.13.0", "study")
+    result = fedsim.compare("study.yaml", out="study/complete", jobs=1)
+    errors = capsys.readouterr().err
+    assert (errors.count("other code"), errors.count("earlier release")) == (1, 0)
+    assert "earlier release" in " ".join(result.report.warnings)
 
 
 def test_the_record_of_a_newer_release_is_rejected() -> None:

@@ -125,8 +125,9 @@ def test_a_study_begins_with_its_verdict_and_has_lines_for_runs_only_on_request(
     study = write(methods={"Calm": {"local.lr": 0.1}, "Wild": {"local.lr": 30}}, seeds=[0], target=1e-9, in_a_row=2)
     assert main(["compare", study, "--jobs=1"]) == 0
     quiet = capsys.readouterr()
-    assert quiet.out.startswith("Calm is the only method")
-    assert "no method reaches distance <= 1e-09 in 2 evaluations in a row" in " ".join(quiet.out.split())
+    assert quiet.out.startswith(
+        "No method reaches distance <= 1e-09 in 2 evaluations in a row. Calm is the only method"
+    )
     assert yaml.safe_load(Path("runs/study/chosen.yaml").read_text())["in_a_row"] == 2
     assert main(["compare", study, "--jobs=1", "--verbose", "overwrite=true"]) == 0
     verbose = capsys.readouterr()

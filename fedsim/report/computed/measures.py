@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -12,7 +13,7 @@ from fedsim.core import costs
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.report.computed.summaries import by_seed, final_and_best
-from fedsim.report.computed.targets import Target, cost_to_target
+from fedsim.report.computed.targets import Target, cost_to_target, first_reaching
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import CLAIM_COSTS
 from fedsim.runs.grouping.folds import of_each_seed
@@ -29,6 +30,9 @@ WORDS = {cost.ranked.key: cost.ranked for cost in costs.COSTS if cost.ranked}
 
 OWN = "own_rows"
 """The key of the ranking by the final metric on each site's own test rows, as a mean over sites."""
+
+STEADY = 3
+"""A verdict says if another method would lead with this ``in_a_row``."""
 
 RunValues = Mapping[str, Mapping[str, Value | None]]
 """A number by label, and by seed and fold; None if a run lacks it."""
@@ -95,6 +99,22 @@ def cost_ranking(comparison: Comparison, target: Target, cost: str) -> Ranking:
     name, unit = f"{WORDS[cost].word} to target", comparison.time_unit if cost == "time" else WORDS[cost].unit
     relative, outsiders = _is_positive(samples.values()), _outsiders(comparison.groups)
     return Ranking(samples, name, unit, relative, outsiders=outsiders, diverged=tuple(comparison.diverged))
+
+
+def steadier_leader(comparison: Comparison, ranking: Ranking, cost: str) -> str | None:
+    """Return the method that would lead with ``in_a_row=STEADY``, if the leader of a cost loses its target again."""
+    target, leader = comparison.target, ranking.order[0]
+    if target.in_a_row >= STEADY or not any(_falls_back(run, target) for run in comparison.groups[leader]):
+        return None
+    steady = cost_ranking(comparison, replace(target, in_a_row=STEADY), cost)
+    return steady.order[0] if steady.first and leader not in steady.best else None
+
+
+def _falls_back(run: Run, target: Target) -> bool:
+    if target.level is None or (row := first_reaching(run, target)) is None:
+        return False
+    later = run.column(target.selection_column)[row:]
+    return bool((later < target.level if target.larger_is_better else later > target.level).any())
 
 
 def deciding_measure(comparison: Comparison, ranked: dict[str, Ranking], declared: str = "") -> str | None:

@@ -10,7 +10,15 @@ from fedsim.plots.names import shown_label
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import capitalized
 from fedsim.report.computed.varied import Ablation
-from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_words, p_text, pair_text
+from fedsim.report.wording.overview import (
+    SIMULATED_FIFTH,
+    bounds_legend,
+    goal_text,
+    metric_words,
+    p_text,
+    pair_text,
+    wins_text,
+)
 from fedsim.report.wording.paper import with_cases
 from fedsim.report.wording.sentences import named, named_few
 from fedsim.report.wording.tables import Cell, PaperTable
@@ -60,7 +68,10 @@ def ablation_tables(found: Sequence[Ablation]) -> list[PaperTable]:
             f"are from t-tests paired by seed, and allow for multiple comparisons between the values of {family}."
         )
         if any(each.bound for one in own for each in one.ranking.estimates.values()):
-            caption += " Runs that miss the target count with their whole budget, which gives a bound."
+            bounds = bounds_legend(row[2].text for rows in sections.values() for row in rows)
+            caption = " ".join(
+                [caption, "Runs that miss the target count with their whole budget, which gives a bound.", *bounds]
+            )
         columns, above = ["Method", setting, capitalized(kind), "Wins", "p"], dict.fromkeys((2, 3, 4), "against best")
         tables.append(PaperTable(name, caption, columns, sections, above=above, keys=2))
     return tables
@@ -106,7 +117,6 @@ def _rows(ablation: Ablation) -> Iterator[list[Cell]]:
             texts = ["best" if ranking.first else "never reached", NONE, NONE]
         else:
             text = pair_text(ranking, value, ranking.order[0], _in_points(ablation))
-            wins = f"{pair.wins}/{pair.seeds}" if pair.seeds else NONE
-            texts = [text, wins, NONE if math.isnan(pair.effect) else p_text(pair.p)]
+            texts = [text, wins_text(pair), NONE if math.isnan(pair.effect) else p_text(pair.p)]
         name = shown_label(method, ablation.outcome.comparison.groups[method])
         yield list(map(Cell, (name, ablation.value_name(value), *texts)))

@@ -5,14 +5,23 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from fedsim.data.summary import counted
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.computed.outcome import Outcome
-from fedsim.report.wording.gaps import Gap, baseline_text, gap_of, runner_up, trailing_baseline
+from fedsim.report.wording.gaps import (
+    Gap,
+    baseline_text,
+    gap_of,
+    mean_text,
+    open_rivals,
+    runner_up,
+    steadier_rivals,
+    trailing_baseline,
+)
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
-from fedsim.report.wording.overview import LAST_FIFTH, goal_text, metric_name, metric_words
-from fedsim.report.wording.sentences import as_subject, named, named_few, named_or_counted
-from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, mean_text, seeds_text
+from fedsim.report.wording.overview import LAST_FIFTH, goal_text, level_text, metric_name, metric_words
+from fedsim.report.wording.sentences import as_subject, in_cases, named, named_or_counted
+from fedsim.report.wording.target_verdict import lucky_lead, other_targets
+from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, seeds_text
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.paired import FEWEST_SEEDS, Estimate
 from fedsim.runs.grouping.ranking import Ranking
@@ -28,7 +37,7 @@ def sites_verdict(answers: Sequence[tuple[Case, str]], cases: int) -> str:
     parts = []
     for verb in ("gains", "loses"):
         if own := [case for case, answer in answers if answer == verb]:
-            parts.append(f"{verb} significantly {_where(own, cases)}")
+            parts.append(f"{verb} significantly {in_cases(own, cases)}")
     found = ", and ".join(parts) or "neither gains nor loses significantly in any case"
     return f"Compared with training alone, the average site {found}."
 
@@ -50,8 +59,9 @@ def cases_verdict(outcomes: Sequence[Outcome]) -> list[str]:
         sentences = [f"{cases} a significant winner {about}: {_leaders(won, count, 'wins')}. {elsewhere}"]
     else:
         sentences = [f"No case has an established winner {about}: {_open_cases(still_open, count)}."]
-    sentences += [*_gap_sentences(outcomes), _best_by_metric(outcomes)]
-    if any(len(sample) < FEWEST_SEEDS for each in still_open for sample in _ranking(each).samples.values()):
+    sentences += [*_gap_sentences(outcomes), lucky_lead(outcomes), other_targets(outcomes), _best_by_metric(outcomes)]
+    undecided = [ranking for ranking in map(_ranking, still_open) if not ranking.are_identical(*ranking.first)]
+    if any(len(sample) < FEWEST_SEEDS for each in undecided for sample in each.samples.values()):
         sentences.append(MORE_SEEDS)
     return sentences
 
@@ -66,18 +76,11 @@ def _measures(outcomes: Sequence[Outcome]) -> str:
     if by_cost:
         costs = " or ".join(dict.fromkeys(WORDS[str(each.measure)].word for each in by_cost))
         goal, *others = dict.fromkeys(goal_text(each.comparison.target, each.in_per_cent) for each in by_cost)
-        texts.insert(0, f"{costs} to {'the target' if others else goal}")
+        if others:
+            levels = dict.fromkeys(level_text(each.comparison.target, each.in_per_cent) for each in by_cost)
+            goal = f"the target of {' or '.join(levels)}"
+        texts.insert(0, f"{costs} to {goal}")
     return ", or in ".join(dict.fromkeys(texts))
-
-
-def _where(found: Sequence[Case], cases: int) -> str:
-    """Return ``in`` some scenarios, or ``with`` some values of the varied setting."""
-    if len(found) == cases > 1:
-        return "in both cases" if cases == 2 else f"in all {cases} cases"
-    names = named_few([each.shown_label for each in found])
-    if len(names) > 40:
-        return f"in {counted(len(found), 'case')}"
-    return f"in {names}" if found[0].scenario else f"with {names}"
 
 
 def _leaders(outcomes: Sequence[Outcome], cases: int, verb: str) -> str:
@@ -89,20 +92,30 @@ def _leaders(outcomes: Sequence[Outcome], cases: int, verb: str) -> str:
     for name, own in sorted(leads.items(), key=lambda each: -len(each[1])):
         if len("".join(texts)) > 80:
             return f"{', '.join(texts)}, among others"
-        texts.append(f"{name} {_where(own, cases)}" if texts else f"{name} {verb} {_where(own, cases)}")
+        texts.append(f"{name} {in_cases(own, cases)}" if texts else f"{name} {verb} {in_cases(own, cases)}")
     return ", ".join(texts)
 
 
 def _open_cases(outcomes: Sequence[Outcome], cases: int) -> str:
     """Return who is ahead in the cases without a winner, and where the best methods are equal."""
-    parts = []
-    if ahead := [each for each in outcomes if len(_ranking(each).best) == 1]:
-        parts.append(f"{_leaders(ahead, cases, 'is ahead')}, but {_why_open(ahead)}")
+    ahead, by_reason = [each for each in outcomes if len(_ranking(each).best) == 1], defaultdict(list)
+    for each in ahead:
+        by_reason[_obstacle(_ranking(each))].append(each)
+    parts = [f"{_leaders(own, cases, 'is ahead')}, but {why or _why_open(own)}" for why, own in by_reason.items()]
     if equal := [each for each in outcomes if len(_ranking(each).best) > 1]:
         names, *others = {named_or_counted(sorted(_ranking(each).best)) for each in equal}
-        where = _where([each.case for each in equal], cases)
-        parts.append(f"{'the best methods' if others else names} have the same mean {where}")
+        where = in_cases([each.case for each in equal], cases)
+        are_identical = all(_ranking(each).are_identical(*_ranking(each).best) for each in equal)
+        verb = "are identical" if are_identical else "have the same mean"
+        parts.append(f"{'the best methods' if others else names} {verb} {where}")
     return "; ".join(parts)
+
+
+def _obstacle(ranking: Ranking) -> str:
+    """Return what prevents a win, if that is not the result of a test."""
+    if steadier_rivals(ranking):
+        return "misses the target where a rival reaches it"
+    return "" if open_rivals(ranking) else "a rival has diverged"
 
 
 def _why_open(outcomes: Sequence[Outcome]) -> str:
@@ -146,7 +159,7 @@ def _significance(behind: Behind, cases: int) -> str:
     if len(beaten) == len(behind):
         return "is significant in each case" if behind[1:] else "is significant"
     if beaten:
-        return f"is significant only {_where(beaten, cases)}"
+        return f"is significant only {in_cases(beaten, cases)}"
     if all(label in _ranking(each).untested for each, label in behind):
         return "could not be tested"
     return "is not significant"
@@ -195,7 +208,7 @@ def _gaps(behind: Behind, cases: int, with_interval: bool = True) -> str:
             least = most = f"at least {least}" if least[0].isdigit() else least
         parts.append(form.format(least if least == most else f"between {least} and {most}"))
         if len(own) < cases:
-            parts[-1] += f" {_where(own, cases)}"
+            parts[-1] += f" {in_cases(own, cases)}"
         if with_interval and len(behind) == 1 and gaps[0].interval:
             parts[-1] += f" ({gaps[0].interval})"
     return ", and ".join(parts)

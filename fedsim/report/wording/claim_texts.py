@@ -13,7 +13,7 @@ from fedsim.report.computed.claims import ClaimResult, PlannedComparison
 from fedsim.report.computed.measures import OWN, WORDS
 from fedsim.report.wording.conditions import concurrency_warnings
 from fedsim.report.wording.opening import Aside
-from fedsim.report.wording.overview import SIMULATED_FIFTH, goal_text, metric_name
+from fedsim.report.wording.overview import SIMULATED_FIFTH, bounds_legend, draws_text, goal_text, metric_name, wins_text
 from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS, Case
@@ -68,13 +68,15 @@ def claim_tables(results: Sequence[ClaimResult], name: str = "claim") -> list[Pa
         for each in result.comparisons:
             judgement, (value, interval) = each.judgement, _numbers(each)
             lead = NONE if math.isnan(judgement.effect.value) else f"{judgement.effect.bound} {value}".lstrip()
-            texts = each.against, judgement.outcome, lead, interval or NONE, f"{judgement.wins}/{judgement.seeds}"
+            texts = each.against, judgement.outcome, lead, interval or NONE, wins_text(judgement)
             sections.setdefault(each.case, []).append(list(map(Cell, texts)))
             kind, even = ("ratio", 1) if judgement.relative else ("difference", 0)
             notes[f"Effect: the {kind} in {_measure(each)}; above {even}, {result.claim.method} is ahead."] = None
             prefix = f"{each.case}: " if each.case else ""
             notes |= dict.fromkeys(f"{prefix}{line}." for line in limit_lines(result, each))
-        caption = " ".join([_headline(result), *notes, _correction(result)])
+        bounds = bounds_legend(row[2].text for rows in sections.values() for row in rows)
+        wins = f"Wins: the number of seeds with which {result.claim.method} is ahead."
+        caption = " ".join([_headline(result), *notes, *bounds, wins, _correction(result)])
         columns = ["Against", "Outcome", "Effect", f"{_level(result.comparisons[0])} interval", "Wins"]
         tables.append(PaperTable(f"{name}-{number}", caption, columns, sections))
     return tables
@@ -125,7 +127,7 @@ def _sentence(result: ClaimResult, each: PlannedComparison) -> str:
         size = f"a factor of {value}" if judgement.relative else value
         effect = f"The lead of {ahead} is {size} in {_measure(each)}"
     details = [f"{_level(each)} confidence interval {interval}"] if interval else []
-    details.append(f"{method} wins {judgement.wins} of {counted(judgement.seeds, 'seed')}")
+    details.append(draws_text(judgement) or f"{method} wins {judgement.wins} of {counted(judgement.seeds, 'seed')}")
     return " ".join([start, f"{effect} ({'; '.join(details)}).", *limits])
 
 
@@ -219,8 +221,8 @@ def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ra
             why = f"it compares the {name}{'' if measure else ' with other options'}"
         elif ranked == "undecided":
             why = "it corrects for all pairs of methods"
-        elif _cannot_win(each, pair[0] if ranked == "confirmed" else pair[1]):
-            why = "it does not rule out a win after a missed target or a failed run"
+        elif (pair[0] if ranked == "confirmed" else pair[1]) in each.flaws:
+            why = "it does not rule out a win after a diverged or failed run"
         elif ranking.p_holm(*pair) > ALPHA:
             why = "a method that beats all others needs no correction there"
         else:
@@ -229,9 +231,3 @@ def with_disagreements(result: ClaimResult, deciding: Mapping[str, tuple[str, Ra
         return each._replace(remarks=[*each.remarks, f"The general ranking {found}, because {why}"])
 
     return replace(result, comparisons=list(map(explained, result.comparisons)))
-
-
-def _cannot_win(comparison: PlannedComparison, label: str) -> bool:
-    """Return whether a miss or a failed run keeps one side of a comparison from winning it."""
-    own_miss = ">" if label == comparison.against else "<"
-    return label in comparison.flaws or comparison.judgement.effect.bound in (own_miss, "~")

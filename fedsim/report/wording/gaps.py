@@ -8,10 +8,11 @@ from typing import NamedTuple
 from fedsim.data.summary import counted
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, WORDS
-from fedsim.report.wording.overview import estimate_texts
+from fedsim.report.wording.overview import estimate_text, estimate_texts
 from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.runs.grouping.paired import Estimate, neutral_value
 from fedsim.runs.grouping.ranking import Ranking
+from fedsim.runs.grouping.rounding import rounded
 
 CORRECTED = "after the correction for multiple comparisons"
 
@@ -47,14 +48,26 @@ def gap_of(ranking: Ranking, other: str, measure: str, percent: bool) -> Gap | N
 
 
 def runner_up(ranking: Ranking) -> str | None:
-    """Return the method after those with the best mean; None if all have it."""
-    return next((label for label in ranking.order[1:] if label not in ranking.best), None)
+    """Return the method after those with the best mean; None if there is none. It skips diverged methods."""
+    return next((label for label in ranking.order[1:] if label not in (*ranking.best, *ranking.diverged)), None)
 
 
 def trailing_baseline(comparison: Comparison, ranking: Ranking) -> str | None:
-    """Return the leader's baseline, if it is ranked and has a worse mean."""
+    """Return the leader's baseline, if it is ranked and has a worse mean. If it has diverged, it must be beaten."""
     baseline = comparison.baselines.get(ranking.order[0])
+    if baseline in ranking.diverged and baseline in ranking.first:
+        return None
     return baseline if baseline in ranking.order and baseline not in ranking.best else None
+
+
+def open_rivals(ranking: Ranking) -> list[str]:
+    """Return the methods with a worse mean that the leader does not beat, without diverged ones."""
+    return [label for label in ranking.first if label not in (*ranking.best, *ranking.diverged)]
+
+
+def steadier_rivals(ranking: Ranking) -> list[str]:
+    """Return the methods that the leader cannot beat, because they reach the target where it misses it."""
+    return [label for label in open_rivals(ranking) if ranking.misses_against(ranking.order[0], label)]
 
 
 def baseline_text(name: str) -> str:
@@ -76,19 +89,16 @@ def significance(ranking: Ranking, other: str) -> str:
 def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_test: bool) -> str:
     """Return what follows the name of a method in a sentence on its gap, without a full stop."""
     best, gap = ranking.order[0], gap_of(ranking, other, measure, percent)
-    if gap is None:
+    is_steadier = other in steadier_rivals(ranking)
+    if gap is None or is_steadier:
         ours, theirs = (f"{ranking.reached(x)} of {counted(len(ranking.samples[x]), 'seed')}" for x in (best, other))
         text = f"never reaches the target, which {named(best)} reaches with {ours}"
         if ranking.reached(other):
             text = f"reaches the target with {theirs}, and {named(best)} with {ours}"
-        return f"{text}; the gap {significance(ranking, other)}" if with_test else text
+        return f"{text}; the gap {significance(ranking, other)}" if with_test and not is_steadier else text
     text, details = gap.form.format(gap.number), []
-    excludes_a_tie = gap.estimate.low > neutral_value(ranking.relative)
     if gap.estimate.bound:
         details.append("a run that misses the target counts with its whole budget")
-    elif gap.interval and excludes_a_tie and not ranking.beats_uncorrected(best, other):
-        # The interval has no width, and the test has used the step between evaluations instead.
-        details.append("the gap is the same with all seeds, and may come from the spacing of evaluations")
     elif gap.interval:
         details.append(gap.interval)
     if not ranking.pair(best, other).seeds:
@@ -96,6 +106,13 @@ def gap_text(ranking: Ranking, other: str, measure: str, percent: bool, with_tes
     if details:
         text += f" ({'; '.join(details)})"
     return f"{text}, which {significance(ranking, other)}" if with_test else text
+
+
+def mean_text(ranking: Ranking, label: str, percent: bool) -> str:
+    """Return the mean of a method with its unit, for a sentence."""
+    if percent and ranking.metric:
+        return f"{rounded(100 * ranking.estimates[label].value, '.1f')} %"
+    return estimate_text(ranking, label).replace("> ", QUALIFIERS[">"]) + unit_text(ranking)
 
 
 def unit_text(ranking: Ranking) -> str:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import permutations
 
+from fedsim.data.summary import counted
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, cost_ranking
 from fedsim.report.computed.targets import Target
 from fedsim.report.wording.tables import TextTable, interval_text, metric_text, with_caveats
 from fedsim.runs.grouping.groups import Interval
-from fedsim.runs.grouping.paired import Estimate
+from fedsim.runs.grouping.paired import Estimate, Pair
+from fedsim.runs.grouping.planned import Judgement
 from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text, ratio_texts
 from fedsim.runs.meanings import labelled_title, readable_name
@@ -44,7 +47,17 @@ _PLACES = {
     UNDECIDED_PLACE: "the gap to the best may be chance",
     BEHIND_PLACE: "no close rival, but not significantly worse than the best",
     MISSED_PLACE: "never reaches it, but the gap to the best is not significant",
+    UNTESTED_PLACE: "there are too few seeds, or the best misses the target where this method reaches it",
+    "identical": "the same number as the best with every seed",
     "worse": "significantly worse than the best",
+}
+
+LARGER_GAP = "A larger gap can be less significant than a smaller one, if it varies more between seeds"
+
+_BOUNDS = {
+    ">": "> marks a lower bound",
+    "<": "< marks an upper bound",
+    "~": "~ marks an uncertain value, for which both methods have misses",
 }
 
 _RANGE = "(a to b)"
@@ -168,6 +181,8 @@ def place_text(comparison: Comparison, ranking: Ranking, label: str) -> str:
     if label in ranking.order:
         if len(ranking.order) == 1:
             return "only method"
+        if label != ranking.order[0] and ranking.are_identical(label, ranking.order[0]):
+            return "identical"
         kinds = {"best": ranking.best, UNTESTED_PLACE: ranking.untested}
         unbeaten = BEHIND_PLACE if ranking.reached(label) else MISSED_PLACE
         kinds |= {UNDECIDED_PLACE: ranking.tied, unbeaten: ranking.noisy}
@@ -196,7 +211,57 @@ def _legend(comparison: Comparison, ranking: Ranking, measure: str, places: Sequ
         parts.append("The place compares a method with the best, and p with the baseline")
     if has_tests and len(ranking.order) > 2:
         parts.append("Unlike the intervals, the p-values allow for multiple comparisons")
+        parts += _p_notes(ranking, {label: other for label, other in others.items() if other})
     return " ".join(f"{each}." for each in parts)
+
+
+def _p_notes(ranking: Ranking, others: Mapping[str, str]) -> list[str]:
+    """Return what is surprising in the p-values, given the group with which each one is compared."""
+    best, closest, notes = ranking.order[0], ranking.closest_rival, []
+    tests = {(label, other): ranking.pair(label, other) for label, other in others.items()}
+    tests = {pair: test for pair, test in tests.items() if not math.isnan(test.effect + test.p)}
+    of_win = ranking.pair(best, closest).p
+    if of_win >= 0.001 and any(
+        best in pair and closest not in pair and test.p == of_win < ranking.p_holm(*pair)
+        for pair, test in tests.items()
+    ):
+        notes.append(f"The p of {best} is that of its closest rival, {closest}, the hardest one to beat")
+    has_larger_p = any(
+        _size(ranking, one) > _size(ranking, other) and one.p > other.p and p_text(one.p) != p_text(other.p)
+        for one, other in permutations(tests.values(), 2)
+    )
+    if has_larger_p or has_weaker_larger_gap(ranking):
+        notes.append(LARGER_GAP)
+    return notes
+
+
+def _size(ranking: Ranking, pair: Pair) -> float:
+    return abs(math.log(pair.estimate.value) if ranking.relative else pair.estimate.value)
+
+
+def has_weaker_larger_gap(ranking: Ranking) -> bool:
+    """Return whether the best method beats one that is closer to it than another, which it does not beat."""
+    beaten = [at for at, label in enumerate(ranking.order) if label not in ranking.first]
+    return bool(beaten) and not set(ranking.noisy).isdisjoint(ranking.order[beaten[0] :])
+
+
+def bounds_legend(cells: Iterable[str]) -> list[str]:
+    """Return a sentence on the signs with which some cells begin; nothing if they have none."""
+    signs = {cell[:1] for cell in cells}
+    texts = [text for sign, text in _BOUNDS.items() if sign in signs]
+    return [f"The sign {', and '.join(texts)}."] if texts else []
+
+
+def draws_text(pair: Pair | Judgement) -> str:
+    """Return a text such as ``5 draws`` if no seed favours either method; otherwise an empty one."""
+    return counted(pair.seeds, "draw") if pair.seeds and not (pair.wins or pair.losses) else ""
+
+
+def wins_text(pair: Pair | Judgement, of: str = "/") -> str:
+    """Return the wins of a method, such as ``3/5``, or its draws."""
+    if not pair.seeds:
+        return NONE
+    return draws_text(pair) or f"{pair.wins}{of}{pair.seeds}"
 
 
 def metric_words(comparison: Comparison) -> str:
@@ -272,7 +337,7 @@ def _pair_cells(
         else pair_text(ranking, label, other, in_points)
     )
     p = NONE if math.isnan(pair.effect + pair.p) else p_text(pair.p)
-    return gain, f"{pair.wins} of {pair.seeds}" if pair.seeds else "unpaired", p
+    return gain, wins_text(pair, " of ") if pair.seeds else "unpaired", p
 
 
 def p_text(p: float) -> str:

@@ -9,7 +9,17 @@ from fedsim.plots.names import shown_label
 from fedsim.plots.panels import all_methods
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import Outcome, capitalized
-from fedsim.report.wording.overview import MISSES, cost_text, last_fifth, pair_text
+from fedsim.report.wording.gaps import open_rivals
+from fedsim.report.wording.overview import (
+    LARGER_GAP,
+    MISSES,
+    bounds_legend,
+    cost_text,
+    has_weaker_larger_gap,
+    last_fifth,
+    pair_text,
+    wins_text,
+)
 from fedsim.report.wording.sentences import named_or_counted
 from fedsim.report.wording.tables import Cell, PaperTable, TextTable
 from fedsim.runs.grouping.cases import label_in
@@ -25,6 +35,8 @@ NARROW_LABEL = 10
 
 BOLD_KEY, _UNDERLINED = "Bold: the best", "Underlined:"
 
+
+_OUTSIDERS = "references and diverged or unfinished runs"
 
 _SIGNS = {"best": "*", "tied": "†", "": ""}
 
@@ -101,6 +113,7 @@ def _single(outcome: Outcome) -> PaperTable:
                 f"{name}: the ratio of {rival} to the method, with its 95 % "
                 "confidence interval. Wins: the number of seeds with which the method is ahead."
             )
+            sentences += bounds_legend(cell.text for cell in columns[name])
     if "late" in outcome.rankings:
         name = outcome.with_unit(outcome.capital(outcome.short_name))
         columns[name] = [_metric_cell(outcome, "late", label) for label in labels]
@@ -108,7 +121,8 @@ def _single(outcome: Outcome) -> PaperTable:
     if guarantees := outcome.comparison.guarantees:
         columns["ε"] = [_epsilon_cell(guarantees.get(label)) for label in labels]
         sentences += _privacy_sentences(guarantees.values())
-    caption = " ".join([*sentences, _marks_sentence([outcome], measure)])
+    metric = outcome.rankings.get(outcome.metric_key) if measure in COSTS else None
+    caption = " ".join([*sentences, _marks_sentence([outcome], measure, metric)])
     rows = list(zip(*columns.values(), strict=True))
     return PaperTable("methods", caption, list(columns), {"": rows}, above=above)
 
@@ -160,8 +174,7 @@ def _gain_cell(ranking: Ranking, label: str, baseline: str) -> Cell:
 def _wins_cell(ranking: Ranking, label: str, baseline: str) -> Cell:
     if label not in ranking.order or label == baseline:
         return Cell(NONE)
-    pair = ranking.pair(label, baseline)
-    return Cell(f"{pair.wins}/{pair.seeds}" if pair.seeds else NONE)
+    return Cell(wins_text(ranking.pair(label, baseline)))
 
 
 def _epsilon_cell(guarantee: Guarantee | None) -> Cell:
@@ -280,23 +293,38 @@ def _privacy_sentences(guarantees: Collection[Guarantee]) -> list[str]:
     return [f"ε: the largest privacy loss of a run, for δ = {deltas}.", *(f"†: {each}." for each in caveats)]
 
 
-def _marks_sentence(outcomes: Sequence[Outcome], measure: str | None) -> str:
-    """Return the meaning of the marks for a measure; without one, for that of each case."""
+def _marks_sentence(outcomes: Sequence[Outcome], measure: str | None, metric: Ranking | None = None) -> str:
+    """Return the meaning of the marks for a measure; without one, for that of each case.
+
+    ``metric`` is the ranking of a further column, in the table of a single case.
+    """
     keys = (measure or str(each.measure) for each in outcomes)
     rankings = [
         each.rankings[key if key in COSTS else each.metric_key] for each, key in zip(outcomes, keys, strict=True)
     ]
+    remarks, text = unmarked_rivals(outcomes, rankings), f"{BOLD_KEY} method"
+    if any(map(_has_outsiders, rankings)):
+        text += f", apart from {_OUTSIDERS}"
+    if metric is not None:
+        rankings.append(metric)
+        own = [each for each in unmarked_rivals(outcomes, [metric]) if each not in remarks]
+        if _has_outsiders(metric):
+            own.append(f"{_OUTSIDERS} do not compete")
+        remarks += [f"in {outcomes[0].short_name}, {each}" for each in own]
     if not any(each.mark(label) for each in rankings for label in each.order):
         return ""
-    text = f"{BOLD_KEY} method"
-    if any(label in each.samples for each in rankings for label in each.outsiders):
-        text += ", apart from references and diverged or unfinished runs"
     if _seed_counts(outcomes) == [1]:
         return f"{text}; with one seed, no difference is tested."
     if any(each.tied for each in rankings):
         tests = "t-tests paired by seed at the 5 % level, allowing for multiple comparisons"
         text += f". {_UNDERLINED} next best, and {tie_text(rankings)} ({tests})"
-    return " ".join([f"{text}.", *(f"{capitalized(each)}." for each in unmarked_rivals(outcomes, rankings))])
+    if any(map(has_weaker_larger_gap, rankings)):
+        remarks.append(LARGER_GAP)
+    return " ".join([f"{text}.", *(f"{capitalized(each)}." for each in remarks)])
+
+
+def _has_outsiders(ranking: Ranking) -> bool:
+    return any(label in ranking.samples for label in ranking.outsiders)
 
 
 def tie_text(rankings: Sequence[Ranking]) -> str:
@@ -306,15 +334,15 @@ def tie_text(rankings: Sequence[Ranking]) -> str:
 
 
 def unmarked_rivals(outcomes: Sequence[Outcome], rankings: Sequence[Ranking]) -> list[str]:
-    """Return texts on the methods without a mark that are not significantly worse, given each case's ranking."""
+    """Return texts on the methods that the marks alone would misrepresent, given each case's ranking."""
     found: dict[str, list[str]] = {}
     for outcome, ranking in zip(outcomes, rankings, strict=True):
-        untested = [label for label in ranking.untested if ranking.first and not ranking.mark(label)]
+        untested = [label for label in open_rivals(ranking) if label in ranking.untested and not ranking.mark(label)]
         missing = [label for label in ranking.noisy if not ranking.reached(label)]
         kinds = {"behind, but not significantly": [label for label in ranking.noisy if label not in missing]}
         kinds |= {"target never reached, but not significantly worse": missing, "not tested": untested}
-        kinds["diverged, but not significantly worse"] = ranking.diverged_rivals
-        for words, labels in kinds.items():
+        kinds["diverged"] = [label for label in ranking.order if label in ranking.diverged]
+        for words, labels in (*kinds.items(), *(("identical with every seed", each) for each in ranking.identical)):
             if labels:
                 text = named_or_counted([shown_label(label, outcome.comparison.groups[label]) for label in labels])
                 if len(outcomes) > 1:

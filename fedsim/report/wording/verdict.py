@@ -9,24 +9,28 @@ from fedsim.core.name_lists import joined
 from fedsim.core.warning_kinds import AT_EDGE, by_kind
 from fedsim.data.summary import counted
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.measures import COSTS, OWN, WORDS, can_decide
+from fedsim.report.computed.measures import COSTS, OWN, WORDS
+from fedsim.report.computed.outcome import Outcome
 from fedsim.report.wording.caveats import within_sites
 from fedsim.report.wording.gaps import (
     CORRECTED,
     baseline_text,
     gap_of,
     gap_text,
+    mean_text,
+    open_rivals,
     runner_up,
+    steadier_rivals,
     trailing_baseline,
-    unit_text,
 )
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
-from fedsim.report.wording.overview import LAST_FIFTH, estimate_text, goal_text, metric_name, metric_words, p_text
-from fedsim.report.wording.sentences import QUALIFIERS, as_subject, named, named_or_counted
+from fedsim.report.wording.overview import LAST_FIFTH, draws_text, goal_text, metric_name, metric_words, p_text
+from fedsim.report.wording.sentences import as_subject, named, named_or_counted
+from fedsim.report.wording.target_verdict import lucky_lead, missed_target, other_targets
+from fedsim.runs.grouping.cases import Case
 from fedsim.runs.grouping.groups import prefer_finished, without_references
 from fedsim.runs.grouping.paired import FEWEST_SEEDS
 from fedsim.runs.grouping.ranking import Ranking
-from fedsim.runs.grouping.rounding import rounded
 from fedsim.runs.reference import is_reference
 
 MORE_SEEDS = Aside(f"Run a new study with at least {FEWEST_SEEDS} seeds.")
@@ -55,19 +59,18 @@ def verdict(
         why = f"{_have(list(comparison.diverged))} diverged" if comparison.diverged else "the runs have no metric"
         return [f"Nothing is ranked, because {why}."]
     sentences = _Sentences(comparison, ranked[measure], measure, percent)
-    lead = sentences.lead()
-    has_target = comparison.target.level is not None and not comparison.target.is_automatic
-    if measure not in COSTS and has_target and "time" in ranked and not can_decide(ranked["time"]):
-        lead += f"; {'the initial model already' if ranked['time'].first else 'no method'} reaches {sentences.goal}"
+    outcomes = [Outcome(Case(), comparison, ranked, measure)]
+    lead = f"{missed_target(outcomes, percent)} {sentences.lead()}".lstrip()
     metric = comparison.target.metric.removeprefix("val_")
     if (within := within_sites(comparison.groups[sentences.best], metric)) is not None:
         lead += f"; within sites, the final {metric} of {named(sentences.best)} is only {within:.3g}"
     if not sentences.others:
-        return [f"{lead}."]
+        return [f"{lead}.", other_targets(outcomes, percent)]
     on_metric = sentences.on_metric(ranked["late"]) if has_late_metric(ranked, measure) else ""
+    rest = [lucky_lead(outcomes), sentences.identical(), other_targets(outcomes, percent), on_metric]
     if len(ranked[measure].first) == 1:
-        return [f"{lead}.", Aside(sentences.test()), *sentences.gaps(), on_metric]
-    return [f"{lead}.", *sentences.gaps(), Aside(sentences.doubts(), RIVALS), on_metric, Aside(sentences.outlook())]
+        return [f"{lead}.", Aside(sentences.test()), *sentences.gaps(), *rest]
+    return [f"{lead}.", *sentences.gaps(), Aside(sentences.doubts(), RIVALS), *rest, Aside(sentences.outlook())]
 
 
 def has_late_metric(ranked: Mapping[str, Ranking], measure: str | None) -> bool:
@@ -134,25 +137,46 @@ class _Sentences:
             if without_references(self.comparison.groups).keys() - set(ranking.order):
                 of_all += " ranked"
             return f"{best} is significantly {of_all} methods in {criterion}: {mean} ({seeds})"
-        ahead, whose, but = f"{best} is ahead in", "its", "but"
-        if len(ranking.best) > 1:
-            ahead, whose, but = f"{named_or_counted(ranking.best)} have the same", "their", "but are"
+        ahead = f"{best} is ahead in"
+        if ranking.best[1:] and ranking.are_identical(*ranking.best):
+            ahead = f"{named_or_counted(ranking.best)} are identical in"
+        elif ranking.best[1:]:
+            ahead = f"{named_or_counted(ranking.best)} have the same"
         text = f"No winner is established: {ahead} {criterion} ({mean}, {seeds})"
+        return f"{text}, but {why}" if (why := self._why_open()) else text
+
+    def _why_open(self) -> str:
+        """Return why the methods with the best mean do not beat the others; an empty text if they do."""
+        ranking = self.ranking
+        if steadier := steadier_rivals(ranking):
+            subject = named(self.best) if ranking.best[1:] else "it"
+            misses = counted(len(ranking.samples[self.best]) - ranking.reached(self.best), "seed")
+            return f"{subject} misses the target with {misses}, and so cannot beat {named_or_counted(steadier)}"
+        if not open_rivals(ranking):
+            diverged = [label for label in ranking.first if label not in ranking.best]
+            return f"the divergence of {named_or_counted(diverged)} leaves the comparison open" if diverged else ""
         if not ranking.is_tested:
-            return f"{text}, but no difference could be tested"
+            return "no difference could be tested"
+        whose, verb = ("their", "are ") if ranking.best[1:] else ("its", "")
         if close := [label for label in ranking.tied if label not in ranking.untested]:
-            return f"{text}, but {whose} lead over {named_or_counted(close)} is not significant"
-        if len(ranking.first) > len(ranking.best):
-            return f"{text}, {but} not significantly ahead of all others"
-        return text
+            return f"{whose} lead over {named_or_counted(close)} is not significant"
+        return f"{verb}not significantly ahead of all others"
+
+    def identical(self) -> Aside:
+        """Return the identical methods that the first sentence does not name as such."""
+        ranking = self.ranking
+        names = [named_or_counted(each) for each in ranking.identical if each != ranking.best]
+        return Aside(" ".join(f"{each} are identical in {ranking.name}." for each in names), ANSWER)
 
     def test(self) -> str:
         """Return the p-value of a winner."""
         p = p_text(max(self.ranking.pair(self.best, other).p for other in self.others))
-        p = f"p {p}" if p.startswith("<") else f"p = {p}"
-        if len(self.others) == 1:
-            return f"It beats {named(self.others[0])} with {p}."
-        return f"It beats each of the others ({p}, allowing for the choice of the winner)."
+        rivals = "each of the others" if self.others[1:] else named(self.others[0])
+        if p.startswith("<"):
+            return f"It beats {rivals} with p {p}."
+        if self.others[1:]:
+            return f"It beats {rivals}, with p = {p} against its closest rival, {named(self.ranking.closest_rival)}."
+        return f"It beats {rivals} with p = {p}."
 
     def gaps(self) -> list[Aside]:
         """Return the gaps to the runner-up and to the baseline."""
@@ -184,10 +208,9 @@ class _Sentences:
         if missing := [label for label in unbeaten if not ranking.reached(label)]:
             text = f"{named_or_counted(missing)} never {'reach' if missing[1:] else 'reaches'} the target"
             sentences.append(f"{text}; with the whole budget as the cost, the gap is not significant.")
+        told |= {*ranking.diverged, *steadier_rivals(ranking)}
         if untested := [label for label in ranking.untested if label not in told]:
             sentences.append(f"The lead over {named_or_counted(untested)} could not be tested.")
-        if diverged := [label for label in ranking.diverged_rivals if label not in told]:
-            sentences.append(f"The gap to {named_or_counted(diverged)} is not significant.")
         return " ".join(sentences)
 
     def on_metric(self, late: Ranking) -> str:
@@ -210,9 +233,12 @@ class _Sentences:
     def outlook(self) -> str:
         """Return what could establish a winner."""
         ranking = self.ranking
-        if self.best in self.comparison.diverged:
-            return ""  # its warning has the remedy
-        if tested := [label for label in ranking.first[1:] if label not in ranking.untested]:
+        rivals = [label for label in ranking.first[1:] if label not in ranking.diverged]
+        if self.best in self.comparison.diverged or not rivals:
+            return ""  # the warning on divergence has the remedy
+        if steadier_rivals(ranking):
+            return _TOO_MANY_MISSES
+        if tested := [label for label in rivals if label not in ranking.untested]:
             return self._advice_on_seeds(tested[0], tested[1:])
         has_seeds = min(len(ranking.samples[label]) for label in ranking.first) > 1
         if has_seeds and any(ranking.estimates[label].bound for label in ranking.first):
@@ -226,8 +252,8 @@ class _Sentences:
         measure = f"mean {metric_name(self.comparison.target)}"
         if self.measure in COSTS:
             measure = f"{WORDS[self.measure].word} to the target"
-        if pair.seeds and not (pair.wins or pair.losses):  # more seeds would give the same
-            return f"No seed shows a difference in {measure} between {names}."
+        if draws_text(pair):  # more seeds would give the same
+            return ""
         if ranking.seeds_in_test(best, rival) < FEWEST_SEEDS:
             return _TOO_MANY_MISSES if pair.seeds >= FEWEST_SEEDS else MORE_SEEDS
         seeds = ranking.seeds_to_decide(best, rival)
@@ -246,13 +272,6 @@ class _Sentences:
 
     def _mean(self, ranking: Ranking, label: str) -> str:
         return mean_text(ranking, label, self.percent)
-
-
-def mean_text(ranking: Ranking, label: str, percent: bool) -> str:
-    """Return the mean of a method with its unit, for a sentence."""
-    if percent and ranking.metric:
-        return f"{rounded(100 * ranking.estimates[label].value, '.1f')} %"
-    return estimate_text(ranking, label).replace("> ", QUALIFIERS[">"]) + unit_text(ranking)
 
 
 def _have(labels: Sequence[str]) -> str:

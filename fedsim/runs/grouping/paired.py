@@ -96,14 +96,11 @@ def compare_pair(ours: Sample, theirs: Sample, *, relative: bool, larger_is_bett
 
     mean_difference = _paired if is_paired else _unpaired
     mean, error, freedom = mean_difference(_scaled(first, relative), _scaled(second, relative))
+    count = min(len(first), len(second))
+    error = _widened(error, mean, first, second, relative)
     result = _estimate(mean, error, freedom, relative, bound_of(first, second))
     if math.isnan(error) or _only_seems_ahead(meetings, mean):
         return Pair(result, wins, losses, seeds, 1.0)
-
-    count = min(len(first), len(second))
-    error = max(error, _rounding(first, second, relative) / math.sqrt(count))
-    if mean and _is_same_gap_twice(count, mean, error):
-        return Pair(result._replace(low=math.nan, high=math.nan), wins, losses, seeds, 1.0)
     t = _t_value(mean, error)
     return Pair(result, wins, losses, seeds, float(2 * stdtr(freedom, -t)), t / math.sqrt(count))
 
@@ -194,9 +191,8 @@ def _t_value(mean: float, error: float) -> float:
 
 
 def _only_seems_ahead(meetings: Sequence[tuple[Value, Value]], mean: float) -> bool:
-    """Return whether a run of the cheaper method ended without the target before the other one reached it."""
-    ahead = meetings if mean < 0 else [(b, a) for a, b in meetings]
-    return any(a.missed and a.value < b.value for a, b in ahead)
+    """Return whether the cheaper method has missed the target where the other has not. Its true cost has no limit."""
+    return any(a.missed if mean < 0 else b.missed for a, b in meetings)
 
 
 def _wins_and_losses(ours: Sequence[Value], theirs: Sequence[Value], larger_is_better: bool) -> tuple[int, int]:
@@ -212,10 +208,14 @@ def _beats(ours: Value, theirs: Value, larger_is_better: bool) -> bool:
     return ours.value > theirs.value if larger_is_better else ours.value < theirs.value
 
 
-def _is_same_gap_twice(seeds: int, mean: float, error: float) -> bool:
-    """Return whether two seeds show no variance, which a t-test would take for certainty."""
+def _widened(error: float, mean: float, first: Sequence[Value], second: Sequence[Value], relative: bool) -> float:
+    """Return the standard error for a test and its interval, given that of the sample; NaN if there is no test."""
+    count = min(len(first), len(second))
+    error = max(error, _rounding(first, second, relative) / math.sqrt(count))
     # Equal methods with coarse numbers have the same gap twice in up to 6 % of studies, and three times in under 2 %.
-    return seeds == 2 and error <= 1e-9 * abs(mean)
+    if count == 2 and mean and error <= 1e-9 * abs(mean):
+        return math.nan
+    return error
 
 
 def _rounding(first: Sequence[Value], second: Sequence[Value], relative: bool) -> float:

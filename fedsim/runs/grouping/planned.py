@@ -15,11 +15,10 @@ from fedsim.runs.grouping.paired import (
     Sample,
     Value,
     _estimate,
-    _is_same_gap_twice,
     _paired,
-    _rounding,
     _scaled,
     _telling,
+    _widened,
     _wins_and_losses,
     bound_of,
     neutral_value,
@@ -112,7 +111,5 @@ def _lead(first: list[Value], second: list[Value], relative: bool, alpha: float)
     if not first:
         return Estimate(math.nan, math.nan, math.nan)
     mean, error, freedom = _paired(_scaled(first, relative), _scaled(second, relative))
-    error = max(error, _rounding(first, second, relative) / math.sqrt(len(first)))
-    if _is_same_gap_twice(len(first), mean, error):
-        error = math.nan
+    error = _widened(error, mean, first, second, relative)
     return _estimate(mean, error, freedom, relative, bound_of(first, second), alpha)

@@ -101,7 +101,7 @@ def test_a_wrong_like_is_rejected(methods, message):
         read_study({"base": MAIN, "methods": methods}, {})
 
 
-def test_one_warning_names_each_untuned_row_and_key():
+def test_one_error_names_each_untuned_row_and_key():
     methods = {
         "A": {"strategy": "fedprox"},
         "B": {},
@@ -109,21 +109,21 @@ def test_one_warning_names_each_untuned_row_and_key():
         "D": {"grid": GRID},
         "Ours": None,
     }
-    (line,) = planned({"base": TUNED, "methods": methods}).printed
-    assert ": A (local.lr, local.prox); B (local.lr). " in line
+    with pytest.raises(ConfigError, match=r": A \(local.lr, local.prox\); B \(local.lr\). "):
+        planned({"base": TUNED, "methods": methods})
     assert not planned({"base": TUNED, "methods": {"B": {}}}, clients=4).printed  # the tuned rate is the default
     assert not planned({"base": MAIN, "methods": methods}).printed
 
 
 def test_the_file_of_an_earlier_release_is_recognised_by_its_name():
     Path("chosen.yaml").write_text(yaml.safe_dump(SMALL | {"methods": {"Ours": {"local.lr": 0.03}}}))
-    assert "New (local.lr)" in planned({"base": "chosen.yaml", "methods": {"New": {}}}).printed[0]
+    with pytest.raises(ConfigError, match=r"New \(local.lr\)"):
+        planned({"base": "chosen.yaml", "methods": {"New": {}}})
 
 
-def test_an_ablation_runs_at_the_tuned_rate_and_its_report_names_untuned_rows():
+def test_an_ablation_runs_at_the_tuned_rate():
     rate = fedsim.compare(MAIN, out="main", jobs=1).chosen["Ours"]["local.lr"]
     Path("main/chosen.yaml").rename("tuned.yaml")
-    result = fedsim.compare({"base": "tuned.yaml", "methods": {"V": VARIANT, "New": {}}}, out="out", jobs=1)
+    result = fedsim.compare({"base": "tuned.yaml", "methods": {"V": VARIANT}}, out="out", jobs=1)
     assert result.groups["V"][0].setting("local.lr") == rate
-    assert "New (local.lr)" in Path("out/report.md").read_text()
     assert rates_and_penalties(planned({"base": "out/chosen.yaml"}), "V") == [(rate, 0)]

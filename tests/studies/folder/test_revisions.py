@@ -177,13 +177,8 @@ def test_the_panel_of_a_scenario_follows_the_labels_of_the_study() -> None:
     assert drawn(runs.filter(scenario="Hard"))["FedBuff"] == drawn(runs.filter(method="FedBuff")[:1])["FedBuff"]
 
 
-def test_tuning_follows_the_ranking_unless_the_folder_was_tuned_otherwise() -> None:
+def test_tuning_follows_the_ranking_also_in_a_used_folder() -> None:
     methods = METHODS | {"A": {"grid": {"local.lr": [0.01, 0.1]}}}
     result = compare(methods=methods)
     assert result.choices["A"].criterion.by == result.report.measure == "late"
-    assert compare(methods=methods, target=3).choices["A"].criterion.by == "late"
-    Path("study", STUDY_RECORD).unlink()  # as an earlier release has left the folder
-    for _ in range(2):
-        result = compare(methods=methods)
-        assert result.choices["A"].criterion.by == "final"
-        assert result.report.remarks == ["Number of hyperparameter settings tried: A 2; B none."]  # the criteria agree
+    assert compare(methods=methods, target=3).choices["A"].criterion.by == "speed"

@@ -288,7 +288,7 @@ def test_a_failed_seed_ends_its_combination_and_takes_no_place_among_the_best():
     def curve(a, seed):
         return (FAILS,) if (a, seed) == (1, 8) else (1 - a / 10,) * 2
 
-    found = tuned({"a": [1, 2, 3, 4]}, curve, prune=True, seeds=[7, 8])
+    found = tuned({"a": [1, 2, 3, 4]}, curve, prune=True, seeds=[7, 8], by="final")
     assert (found.best, found.completed, found.pruned) == ({"a": 2}, [(2,), (2,), (3,), (3,)], [(4,)])
     assert found.runs.marked == [(1,), (4,), (4,)]
     assert choice_table(found.choices).rows == [
@@ -301,7 +301,7 @@ def test_a_failed_seed_ends_its_combination_and_takes_no_place_among_the_best():
 
 def test_the_table_marks_what_was_added_and_what_had_diverged_at_the_pause():
     curves = {1: (DIVERGED, DIVERGED), 2: (0.5, 0.5), 4: (0.6, 0.7), 8: (0.6, 0.61234)}
-    table = choice_table(tuned({"a": [1, 2, 4]}, lambda a: curves[a], prune=True, extend=1).choices)
+    table = choice_table(tuned({"a": [1, 2, 4]}, lambda a: curves[a], prune=True, extend=1, by="final").choices)
     assert [(row[2], *row[4:]) for row in table.rows] == [
         ("-", "stopped early (pruned), diverged", "-"),
         ("0.5", "", "0.5"),
@@ -420,14 +420,13 @@ def test_each_fold_chooses_by_itself_and_only_an_edge_of_all_gets_a_warning(peak
     ("fast", "study", "tuning", "by"),
     [
         (0.9, {"target": 0.5}, {}, "speed"),
-        (0.6, {"target": 0.5}, {}, "final"),
         (0.9, {"target": 0.5}, {"by": "final"}, "final"),
         (0.9, {"target": 0.5, "rank_by": "bytes"}, {}, "speed"),
         (0.6, {"target": 0.5, "rank_by": "late"}, {}, "late"),
         (0.6, {}, {}, "late"),
     ],
 )
-def test_a_default_tuning_that_agrees_with_the_ranking_takes_its_name(fast, study, tuning, by):
+def test_a_case_names_the_criterion_of_its_tuning(fast, study, tuning, by):
     found = tuned(*by_table((0.6, fast), (0.2, 0.8)), study, **tuning)
     assert found.tuning.tuned_by(found.cases[0]) == f"{by} val_accuracy"
 
@@ -472,13 +471,3 @@ def test_speed_prunes_and_extends_by_the_curve_and_not_by_its_end():
     assert (found.best, found.completed[4:]) == ({"a": 16}, [(16,), (32,)])
     found = tuned({"a": [1, 2, 4, 8]}, curve, {"target": 0.5}, by="speed", prune=True)
     assert (found.best, found.pruned) == ({"a": 8}, [(1,), (2,)])
-
-
-@pytest.mark.parametrize(
-    ("study", "slowed"), [({"target": 0.5}, ["N"]), ({"target": 0.5, "rank_by": "late"}, []), ({}, [])]
-)
-def test_the_methods_for_which_speed_would_choose_otherwise_are_named_once(study, slowed):
-    def curve(a, method, fold):
-        return peak(a, 4 if (method, fold) == ("N", 1) else 2), peak(a, 2)
-
-    assert tuned({}, curve, METHODS | study, folds=[0, 1], by="final").tuning.slowed() == slowed

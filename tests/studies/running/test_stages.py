@@ -75,7 +75,7 @@ def test_each_fold_gets_its_own_rows_and_its_own_choice():
     assert result.cases[0].tuned_by == "late val_error"
     assert not [line for line in result.report.warnings if "complete" in line or "budget" in line]
     record = StudyRecord.read(Path("out"))
-    assert (record.default_by, record.default_seed, list(record.notes)) == ("late", 100, result.report.notes)
+    assert list(record.notes) == result.report.notes
 
 
 @pytest.mark.usefixtures("picky")
@@ -93,7 +93,7 @@ def test_failed_runs_are_named_and_the_others_are_reported():
     assert result.report.warnings[-2:] == expected
     record = StudyRecord.read(Path("out"))
     assert [tuple(each) for each in record.failed] == [(Path(result.failed[-1]).name, "Half", "Half", "")]
-    assert (record.default_seed, list(record.warnings[-2:])) == (None, expected)
+    assert list(record.warnings[-2:]) == expected
 
 
 @pytest.mark.usefixtures("picky")

@@ -1,16 +1,12 @@
-"""The default of ``tuning.by``: in a new folder, in one of an earlier release, and on a tuned base."""
+"""The default of ``tuning.by``: in a new folder, in a used one, and on a tuned base."""
 
-import json
 from pathlib import Path
 
 import pytest
 
 import fedsim
 from fedsim import ConfigError
-from fedsim.report import make_report
-from fedsim.runs.grouping.study_record import STUDY_RECORD
 from fedsim.studies.definition.file import read_study
-from fedsim.studies.folder.result import StudyResult
 from fedsim.studies.running.launch import Launch
 from fedsim.sweeps.one_run.members import MemberRunner
 
@@ -44,14 +40,6 @@ def trained(tmp_path, monkeypatch):
     return folders
 
 
-def of_earlier_release(out, default_by="final") -> StudyResult:
-    result = fedsim.compare(STUDY, "tuning.by=final", out=out)
-    record = json.loads(Path(out, STUDY_RECORD).read_text())
-    del record["stated_by"], record["format"]
-    Path(out, STUDY_RECORD).write_text(json.dumps(record | {"default_by": default_by}))
-    return result
-
-
 def about_tuning(lines):
     return [line for line in lines if "tuning.by" in line]
 
@@ -68,61 +56,48 @@ def test_a_new_folder_is_tuned_for_what_is_ranked_unless_the_study_states_otherw
     assert not about_tuning([*result.report.verdict, *result.report.warnings])
 
 
-@pytest.mark.parametrize("default_by", ["final", ""])
-def test_an_old_folder_trains_nothing_and_its_verdict_has_the_remedy(default_by, trained):
-    of_earlier_release("out", default_by)
+def test_a_used_folder_chooses_what_a_new_one_does_from_its_stored_runs(trained):
+    assert fedsim.compare(STUDY, "~target", out="out").chosen["FedAvg"] == EXACT
     trained.clear()
-    result = fedsim.compare(STUDY, out="out")
-    assert (result.chosen["FedAvg"], trained) == (EXACT, [])
-    (line,) = about_tuning(result.report.verdict)
-    assert "settings of FedAvg; run the study with tuning.by=speed" in line
-    assert about_tuning(make_report("out", warn=print).verdict) == [line]
-    assert "# overrides: tuning.by=final\n" in Path("out/study.yaml").read_text()
-
-    result = fedsim.compare(STUDY, "tuning.by=speed", out="out")
-    assert (result.chosen["FedAvg"], [each.parent.name for each in trained]) == (FAST, ["final"])
-    assert not about_tuning(make_report("out", warn=print).verdict)
+    assert fedsim.compare(STUDY, out="out").chosen["FedAvg"] == FAST
+    assert [each.parent.name for each in trained] == ["final"]
 
 
 @pytest.mark.usefixtures("trained")
-def test_an_old_folder_in_which_speed_agrees_gets_no_caveat():
-    of_earlier_release("out")
-    report = fedsim.compare(STUDY, "target=1e-9", out="out").report
-    assert not about_tuning([*report.verdict, *report.warnings])
+def test_a_chosen_file_passes_its_criterion_on_without_its_folder():
+    fedsim.compare(STUDY, "~target", out="paper")
+    Path("paper/chosen.yaml").rename("tuned.yaml")
+    fedsim.compare({"base": "tuned.yaml", "target": 0.2}, out="ablation")
+    result = fedsim.compare({"base": "ablation/chosen.yaml", "tuning": {"seeds": [7]}, **ADDED}, out="out")
+    assert (result.choices["Ours"].criterion.by, result.chosen["Ours"]) == ("late", EXACT)
 
 
-@pytest.mark.usefixtures("trained")
-def test_an_added_method_is_tuned_as_its_baselines_were_until_the_base_is_corrected():
-    of_earlier_release("paper")
-    fedsim.compare({"base": "paper/chosen.yaml"}, out="ablation")
-    for base in ("paper", "ablation"):
-        study = {"base": f"{base}/chosen.yaml", **ADDED}
-        result = fedsim.compare(study, out=f"on_{base}")
-        assert result.chosen["Ours"] == EXACT
-        assert "new grids are tuned with tuning.by=final" in about_tuning(result.report.warnings)[0]
-        assert "run the base and then this study" in about_tuning(result.report.verdict)[0]
-        assert {each.action for each in fedsim.compare(study, out=f"on_{base}", dry_run=True).runs.values()} == {
-            "reuse"
-        }
-
-    fedsim.compare(STUDY, "tuning.by=speed", out="paper")
-    result = fedsim.compare({"base": "paper/chosen.yaml", **ADDED}, out="revision")
-    assert (result.chosen["Ours"], about_tuning(result.report.warnings)) == (FAST, [])
-    report = fedsim.compare({"base": "paper/chosen.yaml", **ADDED}, out="on_paper").report
-    assert "to tune all methods alike, add tuning.by=speed" in about_tuning(report.warnings)[0]
+@pytest.mark.parametrize(
+    ("of_base", "own", "expected"),
+    [
+        ({"by": "mean"}, {}, ("mean", None)),
+        ({"by": "mean"}, {"tuning": {"extend": 2}}, ("mean", None)),
+        ({"by": "mean", "metric": "loss"}, {}, ("mean", "loss")),
+        ({"by": "mean", "metric": "loss"}, {"tuning": {"by": "best"}}, ("best", None)),
+        ({"by": "speed"}, {"tuning": {"metric": "loss"}}, ("final", "loss")),
+        ({"by": "speed"}, {"target": None}, ("late", None)),
+        (None, {}, ("speed", None)),
+    ],
+)
+def test_a_study_takes_the_criterion_of_its_tuned_base_unless_it_states_one(of_base, own, expected):
+    base = STUDY | {"methods": {"FedAvg": FAST}, "chosen": {}, "tuning": of_base}
+    study = read_study({"base": base, **ADDED, **own}, {})
+    assert (study.by, study.tuning_metric) == expected
 
 
-@pytest.mark.usefixtures("trained")
-def test_a_dry_run_names_the_criterion_of_the_base(capsys):
-    fedsim.compare(STUDY, "tuning.by=final", out="paper")
-    fedsim.compare({"base": "paper/chosen.yaml", **ADDED}, out="revision", dry_run=True)
-    assert "new grids are tuned with tuning.by=final" in " ".join(capsys.readouterr().err.split())
-
-
-@pytest.mark.usefixtures("trained")
-def test_a_folder_that_loses_its_target_keeps_speed_for_its_return():
-    by = [fedsim.compare(STUDY, *words, out="out").study.by for words in ([], ["~target"], [])]
-    assert by == ["speed", "late", "speed"]
+@pytest.mark.parametrize(
+    ("content", "words"),
+    [({}, ["seed=range(100000000)"]), ({}, ["tuning.seeds=range(1,99999)"]), ({}, ["target=range(99999)"]),
+     ({"seeds": range(10**12)}, []), ({"tuning": {"seeds": range(1, 10002)}}, [])],
+)  # fmt: skip
+def test_too_many_seeds_or_targets_are_rejected(content, words, tmp_path):
+    with pytest.raises(ConfigError, match="has more than 10,000 values"):
+        fedsim.compare(STUDY | content, *words, out=tmp_path, dry_run=True)
 
 
 def test_grids_that_are_too_large_only_together_are_rejected():
@@ -134,9 +109,8 @@ def test_grids_that_are_too_large_only_together_are_rejected():
 
 
 @pytest.mark.usefixtures("trained")
-def test_a_grid_of_one_value_leaves_the_conditions_of_a_claim_as_earlier_releases_recorded_them():
+def test_a_claim_on_grids_of_one_value_does_not_depend_on_the_tuning():
     methods = {"A": {"grid": {"local.lr": [0.05]}}, "B": {"local.lr": 0.15}}
     study = STUDY | {"methods": methods, "claims": [{"text": "B wins", "method": "B", "against": "A", "by": "time"}]}
-    fedsim.compare(study, out="out")
-    (conditions,) = json.loads(Path("out", STUDY_RECORD).read_text())["claims"].values()
-    assert "final" in conditions["tuning"]
+    fedsim.compare(study, "tuning.by=final", out="out")
+    assert not fedsim.compare(study, out="out").study.claims[0].changed
