@@ -48,9 +48,8 @@ def on_base(content: Mapping[str, Any]) -> dict[str, Any]:
         methods = sections.read_methods(base.get("methods"))
         values = TunedValues(sections.read_chosen(base["chosen"], methods), list(scenarios), old_vary)
         base["tuned_base"] = TunedBase({label: without_like(each) for label, each in methods.items()}, values.in_case)
-        tuning = as_mapping("tuning", base.get("tuning"))
-        base["criterion"] = {key: tuning[key] for key in ("by", "metric") if key in tuning}
-        base["tuning"] = {key: each for key, each in tuning.items() if key not in base["criterion"]}
+        base["tuning"] = tuning = as_mapping("tuning", base.get("tuning"))
+        base["criterion"] = {key: tuning.pop(key) for key in tuning.keys() & {"by", "metric"}}
     if "chosen" in base or "chosen" in content or "tuned" not in base:
         chosen = sections.read_chosen(base.pop("chosen", None), as_mapping("methods", base.get("methods")))
         base["tuned"] = TunedValues({} if "chosen" in content else chosen, list(scenarios), old_vary)

@@ -192,6 +192,14 @@ class Study:
         """``extend`` and ``prune`` as in a file, without those that are off."""
         return {key: value for key, value in (("extend", self.extend), ("prune", self.prune)) if value}
 
+    def _criterion(self) -> dict[str, Any]:
+        """Return ``by`` and ``metric`` as in a file, for the grids of a study that builds on the chosen values."""
+        if self.tuning_metric is not None:
+            return {"by": self.by, "metric": self.tuning_metric}
+        if self.has_default_tuning and all(len(each.points) == 1 for each in self.methods):
+            return {}
+        return {"by": self.by}
+
     def with_values(self, chosen: Mapping[str, Mapping[str, Any]], cases: Sequence[str] = ("",)) -> dict[str, Any]:
         """Return the content of a file for this study, with ``chosen`` values in place of grids.
 
@@ -200,11 +208,7 @@ class Study:
                 values for each fold: then it keeps its grid.
             cases: the labels of the cases.
         """
-        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), dict[str, Any]()
-        if not self.has_default_tuning or any(len(each.points) > 1 for each in self.methods):
-            tuning["by"] = self.by  # for the grids of a study that builds on this one
-        if self.tuning_metric is not None:
-            tuning["metric"] = self.tuning_metric
+        methods, by_case, tuning = {}, dict[str, dict[str, Any]](), self._criterion()
         for each in self.methods:
             settings = {**each.settings, **({"epochs": each.epochs} if each.epochs else {})}
             if any(in_fold(label_in(each.label, case), 0) in chosen for case in cases):
