@@ -42,7 +42,7 @@ def bits(runs) -> list[str]:
 @pytest.mark.parametrize("release", ["0.2.0", "0.13.0"])
 def test_a_repeated_study_trains_nothing(release: str, capsys: pytest.CaptureFixture[str]) -> None:
     before = models(copy(release, "study"))
-    result = fedsim.compare("study.yaml", out="study/complete", jobs=1)
+    result = fedsim.compare("study.yaml", "eval_every=1", out="study/complete", jobs=1, allow_changes=True)
     assert models(Path("study")) == before
     assert result.choices["FedAvg"].criterion.by == "late"
     assert "overwrite" not in capsys.readouterr().err
@@ -53,7 +53,7 @@ def test_a_repeated_study_trains_nothing(release: str, capsys: pytest.CaptureFix
 def test_a_stopped_study_goes_on_in_its_folders(name: str) -> None:
     copy("0.13.0", name)
     begun = list(Path(name, "stopped/final").glob("*/config.yaml"))
-    fedsim.compare(f"{name}.yaml", out=f"{name}/stopped", jobs=1, allow_changes=True)
+    fedsim.compare(f"{name}.yaml", "eval_every=1", out=f"{name}/stopped", jobs=1, allow_changes=True)
     assert bits(fedsim.load(f"{name}/stopped")) == bits(fedsim.load(f"{name}/complete"))
     assert all(path.with_name("manifest.json").exists() for path in begun)
 
@@ -102,7 +102,7 @@ def test_a_chosen_file_gets_the_criterion_of_its_folder(release: str, by: str) -
 
 def test_a_study_names_the_earlier_release_of_its_runs_once(capsys: pytest.CaptureFixture[str]) -> None:
     copy("0.13.0", "study")
-    result = fedsim.compare("study.yaml", out="study/complete", jobs=1)
+    result = fedsim.compare("study.yaml", "eval_every=1", out="study/complete", jobs=1, allow_changes=True)
     errors = capsys.readouterr().err
     assert (errors.count("other code"), errors.count("earlier release")) == (1, 0)
     assert "earlier release" in " ".join(result.report.warnings)
