@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import re
 import shutil
@@ -69,9 +70,13 @@ def release(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 
 
 def run_again(name: str, seed: int) -> fedsim.Run:
+    """Repeat a stored run with the defaults that it had."""
+    stored = fedsim.load(f"complete/{name}").settings
     if name in PROGRAMS:
-        return simulate(name, seed=seed, out=f"new/{seed}")
-    assert main(["run", *COMMANDS[name].split(), f"seed={seed}", f"out=new/{seed}"]) == 0
+        return simulate(name, seed=seed, out=f"new/{seed}", eval_every=stored["eval_every"])
+    keys = {"rounds", "eval_every", "data.scaling", "problem.scale_targets", "compute.match"} & stored.keys()
+    words = [f"{key}={json.dumps(stored[key]).strip(chr(34))}" for key in keys if f"{key}=" not in COMMANDS[name]]
+    assert main(["run", *COMMANDS[name].split(), *words, f"seed={seed}", f"out=new/{seed}"]) == 0
     return fedsim.load(f"new/{seed}")
 
 
@@ -202,7 +207,7 @@ def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]
 def test_a_sweep_skips_complete_members_and_continues_stopped_ones(release: Path) -> None:
     (complete,) = Path("sweep").glob("*/manifest.json")
     manifest = complete.read_bytes()
-    words = ["run", "-m", *SWEEP.split(), "seed=0,1,2", "out=sweep"]
+    words = ["run", "-m", *SWEEP.split(), "seed=0,1,2", "eval_every=1", "out=sweep"]
     assert main(words) == 2
     assert main([*words, "--allow-changes"]) == 0
     members = {path.parent.name for path in Path("sweep").glob("*/manifest.json")}
@@ -222,9 +227,12 @@ def manifests(folder: str) -> dict[Path, bytes]:
 )
 def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, name: str) -> None:
     complete, begun = manifests(f"{name}/complete"), manifests(f"{name}/stopped")
-    assert main(["compare", f"{name}.yaml", f"out={name}/complete"]) == 0
+    words = ["compare", f"{name}.yaml", "eval_every=1"]
+    if "data.path" in Path(f"{name}.yaml").read_text():
+        words.append("data.scaling=images")
+    assert main([*words, f"out={name}/complete"]) == 0
     assert manifests(f"{name}/complete") == complete
-    assert main(["compare", f"{name}.yaml", f"out={name}/stopped", "--allow-changes"]) == 0
+    assert main([*words, f"out={name}/stopped", "--allow-changes"]) == 0
     assert manifests(f"{name}/stopped").items() > begun.items()
     assert sum("run resumed at" in path.read_text() for path in Path(f"{name}/stopped").glob("final/*/run.log")) == 1
     assert len(manifests(f"{name}/stopped")) == len(complete)
@@ -240,7 +248,7 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
 
 @pytest.mark.parametrize(("release", "name"), releases_with("raised", "raised"), indirect=["release"])
 def test_a_study_that_was_stopped_while_its_budget_was_raised_goes_on(release: Path, name: str) -> None:
-    result = fedsim.compare("raised.yaml", out="raised/stopped", jobs=1, allow_changes=True)
+    result = fedsim.compare("raised.yaml", "eval_every=1", out="raised/stopped", jobs=1, allow_changes=True)
     runs = [run for group in result.groups.values() for run in group]
     assert len(runs) == 4
     for run in runs:
