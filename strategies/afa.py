@@ -29,6 +29,7 @@ Departures  No others are known, there is no public code. The paper assumes for 
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 
 import numpy as np
@@ -202,7 +203,8 @@ class AfaCd(Strategy):
         """Return advice if updates were too stale for the default eta, or if there is a better budget."""
         staleness = round(max(self.tasks_counted, fed.in_flight) / (self.buffer_size or fed.cohort))
         reasons, changes = [], []
-        if staleness >= 5 and self.server_lr == SERVER_LR and type(self.server) is PlainStep:
+        is_default = self.server_lr == SERVER_LR and "server_lr" in inspect.signature(type(self)).parameters
+        if staleness >= 5 and is_default and type(self.server) is PlainStep:
             reasons.append(f"updates are about {staleness} versions old, too old for the default server learning rate")
             changes.append("strategy.server_lr=auto")
         if budget := suggested_time_limit(fed):

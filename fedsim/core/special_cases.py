@@ -12,8 +12,7 @@ UNSCHEDULED_STEP = "unscheduled_step"
 """The local learning rate has a schedule, which does not scale the server's step."""
 
 UNSCHEDULED_WARNING = (
-    "the schedule does not scale the server's step, because clients send mean gradients, with local.lr divided out; "
-    "set strategy.schedule_server_lr=true to apply it to the server's rate, too"
+    "the schedule does not scale the server's step, because clients send mean gradients, with local.lr divided out"
 )
 
 

@@ -7,6 +7,7 @@ import inspect
 from fedsim.aggregation import PlainStep
 from fedsim.communication import Channel
 from fedsim.core.arguments import settings_of
+from fedsim.core.introspection import argument_defaults
 from fedsim.strategy import Strategy
 
 STRATEGY_RATES = ("lr", "solver_lr", "step_size", "server_lr")
@@ -21,7 +22,8 @@ def remedy(strategy: Strategy, channel: Channel) -> str:
     if takes_rule and strategy.jobs and "local.lr" not in strategy.unused_settings():
         rates["local.lr"] = getattr(next(iter(strategy.jobs.values())), "lr", None)
     arguments = settings_of(strategy)  # an attribute may have the paper's symbol, as FedCompass's alpha has
-    rates |= {f"strategy.{name}": getattr(strategy, name, arguments.get(name)) for name in STRATEGY_RATES}
+    accepted = [name for name in STRATEGY_RATES if name in argument_defaults(type(strategy))]
+    rates |= {f"strategy.{name}": getattr(strategy, name, arguments.get(name)) for name in accepted}
     if type(strategy.server) is not PlainStep:
         rates["server.lr"] = getattr(strategy.server, "lr", None)
     settings = [

@@ -23,7 +23,7 @@ from fedsim.aggregation.server_optimizers import CALLS_BY_CLASS, counts_calls
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.introspection import argument_defaults, is_fedsim
 from fedsim.core.special_cases import UNSCHEDULED_STEP, UNSCHEDULED_WARNING
 from fedsim.core.vectors import SUMMAND_REMEDY, Summand, SummandError, same_values
 from fedsim.federation import Reply
@@ -145,7 +145,8 @@ def schedule_warning(strategy: Any) -> str | None:
     has_schedule = not is_constant(strategy.jobs["train"].schedule)
     # A subclass that makes the step may scale it itself.
     if has_schedule and not strategy.schedule_server_lr and not strategy.redefines(included, *methods):
-        return f"{type(strategy).__name__}: {UNSCHEDULED_WARNING}"
+        remedy = how_to_set(strategy, "schedule_server_lr", "true")
+        return f"{type(strategy).__name__}: {UNSCHEDULED_WARNING}; {remedy} to apply it to the server's rate, too"
     if strategy.schedule_server_lr and not has_schedule:  # not rejected, because a study may vary the schedule
         return "strategy.schedule_server_lr=true: has no effect in a run without a schedule"
     return None
@@ -190,3 +191,10 @@ def _number_at(strategy: Strategy, path: str) -> Any:
     for name in path.split("."):
         value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
     return value if value is not None and isinstance(value, (float, int, Real)) else None
+
+
+def how_to_set(strategy: Strategy, name: str, value: str) -> str:
+    """Return the advice to change a setting, which the constructor of a user's subclass may not take."""
+    if name in argument_defaults(type(strategy)):
+        return f"set strategy.{name}={value}"
+    return f"let {type(strategy).__name__} pass {name}={value} to its base class"

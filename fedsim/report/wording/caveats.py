@@ -54,7 +54,8 @@ def _of_bypasses(run: Run) -> list[str]:
 def _of_schedule(run: Run) -> Iterator[str]:
     """Yield the run's warning that its schedule has missed the server's step."""
     if isinstance(cases := run.summary.get(SPECIAL_CASES), list) and UNSCHEDULED_STEP in cases:
-        yield UNSCHEDULED_WARNING
+        remedy = "" if run.setting("strategy.schedule_server_lr") is None else "; set strategy.schedule_server_lr=true"
+        yield UNSCHEDULED_WARNING + remedy
 
 
 def _of_determinism(run: Run) -> Iterator[str]:
