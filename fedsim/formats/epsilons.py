@@ -8,8 +8,8 @@ from typing import Any
 
 from fedsim.core.errors import FedsimError
 from fedsim.core.gaps import MESSAGES, UNSENT
-from fedsim.core.release_keys import FALSE_EPSILON
-from fedsim.formats.from_2 import release_of
+from fedsim.core.release_keys import FALSE_EPSILON, UNSOUND
+from fedsim.formats.from_2 import REPEATED_NOISE, release_of
 
 _DAMAGED = (FedsimError, OSError, LookupError, TypeError, ValueError, AttributeError)
 
@@ -19,6 +19,8 @@ _BYPASSED = "before fedsim 0.9.0, messages of clients and results of tasks with 
 def with_true_privacy(summary: Mapping[str, Any], run: Any) -> Mapping[str, Any]:
     """Return the summary of a ``Run`` with an entry ``privacy`` that names all that its epsilon does not cover."""
     found = dict(summary)
+    if run.manifest.get(UNSOUND) == REPEATED_NOISE:
+        found[FALSE_EPSILON] = REPEATED_NOISE
     with suppress(*_DAMAGED):
         if "privacy" not in summary:
             found["privacy"] = _entry_of_format_1(run.config, summary)

@@ -38,6 +38,8 @@ OLD_DEFAULTS: list[tuple[str, str, Any]] = [
 ]  # fmt: skip
 """The values that runs get for the settings that they lack. Any other missing setting has today's default."""
 
+REPEATED_NOISE = "it has repeated the noise of its initial model's run, which epsilon does not allow for"
+
 _SECOND_DESCRIPTION = ("attributes", "arguments", "arguments_at_default", "computed", "implied", "earlier_hashes")
 """The entries of a manifest that described the run's objects besides its record."""
 
@@ -126,7 +128,7 @@ def _add_entries(config: Values, manifest: Values) -> None:
         manifest["initial_privacy"] = {"noise_key": 0, **inherited}
         seeds = inherited.get("seeds")
         if isinstance(seeds, list) and config.get("seed") in seeds and manifest.get("clock") != "wall":
-            manifest[UNSOUND] = "it has repeated the noise of its initial model's run, so its epsilon is false"
+            manifest[UNSOUND] = REPEATED_NOISE
     manifest.pop("own_texts", None)  # it had one hash for all strings of a module, which names none of them
     if not manifest.get("choices") and isinstance(manifest.get("own_code"), Mapping):
         manifest[SCRIPTS] = list(manifest["own_code"])

@@ -18,9 +18,10 @@ from fedsim import CheckpointSchedule, ConfigError, Dataset, GaussianNoise, Roun
 from fedsim.cli.main import main
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import epsilon
-from fedsim.core.release_keys import UNSOUND
+from fedsim.core.release_keys import FALSE_EPSILON, UNSOUND
 from fedsim.data.partitions import Dirichlet, Iid
 from fedsim.formats.from_2 import from_2
+from fedsim.formats.upgrade import upgrade_summary
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.spiderboost import SpiderBoost
@@ -77,6 +78,8 @@ def test_each_run_of_a_chain_draws_other_noise_with_the_same_seed(privacy: Any) 
 def test_a_run_of_format_2_keeps_its_noise_unless_it_has_repeated_it(seeds: list[int], is_sound: bool) -> None:
     manifest = from_2({"seed": 0}, {"fedsim": "0.13.0", "initial_privacy": {"seeds": seeds}})[1]
     assert (manifest["initial_privacy"]["noise_key"], UNSOUND not in manifest) == (0, is_sound)
+    summary = upgrade_summary({}, fedsim.Run(None, {"seed": 0}, manifest, finished=True))
+    assert (FALSE_EPSILON not in summary) == is_sound
 
 
 def test_runs_with_different_noise_add_their_precisions() -> None:
