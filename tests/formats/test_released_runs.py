@@ -75,7 +75,9 @@ def run_again(name: str, seed: int) -> fedsim.Run:
     if name in PROGRAMS:
         return simulate(name, seed=seed, out=f"new/{seed}", eval_every=stored["eval_every"])
     keys = {"rounds", "eval_every", "data.scaling", "problem.scale_targets", "compute.match"} & stored.keys()
-    words = [f"{key}={json.dumps(stored[key]).strip(chr(34))}" for key in keys if f"{key}=" not in COMMANDS[name]]
+    words = [
+        f"{key}={json.dumps(stored[key]).strip(chr(34))}" for key in keys if f" {key}=" not in f" {COMMANDS[name]}"
+    ]
     assert main(["run", *COMMANDS[name].split(), *words, f"seed={seed}", f"out=new/{seed}"]) == 0
     return fedsim.load(f"new/{seed}")
 
@@ -140,7 +142,8 @@ def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Pa
     run, complete = run_again(name, 0), fedsim.load(f"complete/{name}")
     # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
     assert_ends_as_in_its_release(run, complete, name == "dadao" and "OPENBLAS_CORETYPE" in os.environ)
-    assert run.settings.items() >= complete.settings.items()
+    changed = {key for key, value in complete.settings.items() if run.settings[key] != value}
+    assert changed <= {"problem.scale_targets"}  # the programs cannot state it
 
 
 @pytest.mark.parametrize("name", ["scaffold", "python_scaffold"])

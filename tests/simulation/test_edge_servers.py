@@ -161,6 +161,7 @@ def test_an_edge_reaches_its_own_clients_only():
 def test_an_accepted_update_stores_its_state_and_counts_when_it_is_published():
     class Accepts(FedAvg):
         calls_aggregator = True
+        no_noise_reason = "the states are only counted"
 
         def aggregate(self, fed, replies):
             model, before = super().aggregate(fed, replies), fed.client_states("own")

@@ -89,7 +89,7 @@ def test_tables_and_figures_by_rounds_are_those_of_one_evaluation_per_round(stop
     rounds = [
         make_report({"A": [each]}, target=level).comparison.summaries[0]["A"].rounds.mean for each in (auto, plain)
     ]
-    assert rounds == [1, 1]
+    assert rounds == [plain.metrics.query(f"distance <= {level}")["round"].iloc[0]] * 2
 
 
 def test_rounds_to_a_target_are_counted_at_the_ends_of_rounds():

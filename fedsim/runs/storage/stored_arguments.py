@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
-from fedsim.core.arguments import described, settings_of
+from fedsim.core.arguments import Calls, accept, described, settings_of
 from fedsim.core.introspection import argument_defaults, is_fedsim
 from fedsim.core.release_keys import BEGUN_BY
 from fedsim.runs.limits import is_limit, load_continuable
@@ -55,14 +55,19 @@ def _set_arguments(setup: Setup, name: str, part: Any, values: Mapping[str, Any]
     elif name == "strategy":  # the checkpoint restores all that its constructor has computed
         vars(part).update({key: each for key, each in values.items() if hasattr(part, key)})
     elif (arguments := _arguments_of(part)) is not None:
+        calls = Calls.of(part)
         type(part).__init__(part, **{**arguments, **values})
+        calls.ours |= values  # the other arguments stay as the program has given them
+        accept(part, values, calls)
 
 
 def _arguments_of(part: Any) -> dict[str, Any] | None:
     """Return the arguments that have made an object; None if one is neither a plain value nor an attribute."""
     settings, arguments = settings_of(part), {}
     for key in argument_defaults(type(part)).keys() & settings.keys():
-        if not any("_target_" in each for _, each in sections(settings[key])):
+        if key == "data" and hasattr(part, key):  # arrays are kept as a data set, and their setting is a hash
+            arguments[key] = part.data
+        elif not any("_target_" in each for _, each in sections(settings[key])):
             arguments[key] = with_infinities(settings)[key]
         elif described(getattr(part, key, None)) == settings[key]:
             arguments[key] = getattr(part, key)
