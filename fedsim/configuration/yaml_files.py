@@ -13,6 +13,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import override
 
+from fedsim.core.checks import parse_scalar
 from fedsim.core.decoding import as_utf8
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
@@ -48,13 +49,19 @@ class SettingsLoader(yaml.SafeLoader):
         node = super().compose_mapping_node(anchor)
         seen = set()
         for key, _ in node.value:
-            if key.tag == f"{_TAG}bool":
+            if not isinstance(key, yaml.ScalarNode) or key.tag == f"{_TAG}merge":
+                continue
+            if key.value in seen:
+                raise yaml.MarkedYAMLError(problem=f"found duplicate key {key.value}", problem_mark=key.start_mark)
+            seen.add(key.value)
+            if not _is_plain_number(key):
                 key.tag = f"{_TAG}str"
-            if key.tag == f"{_TAG}str":
-                if key.value in seen:
-                    raise yaml.MarkedYAMLError(problem=f"found duplicate key {key.value}", problem_mark=key.start_mark)
-                seen.add(key.value)
         return node
+
+
+def _is_plain_number(node: yaml.ScalarNode) -> bool:
+    """Return whether a scalar is a number that is printed as it is written, unlike ``1.10`` and ``1e3``."""
+    return node.tag.removeprefix(_TAG) in _NUMBERS and str(parse_scalar(node.value)) == node.value
 
 
 for _name, _pattern in _NUMBERS.items():

@@ -142,11 +142,11 @@ def test_run_help_teaches_keys_and_units(capsys: pytest.CaptureFixture[str]) -> 
     assert main(["run", "--help"]) == 0
     text = capsys.readouterr().out
     assert len(text.splitlines()) <= 48
-    for piece in ("rounds (100)", "strategy=fedavg", "fedsim list all", "Mbit/s", "--multirun"):
+    for piece in ("rounds (auto)", "strategy=fedavg", "fedsim list all", "Mbit/s", "--multirun"):
         assert piece in text
     assert main(["list", "all"]) == 0
     text = capsys.readouterr().out
-    for piece in ("rounds (100)", "strategy.buffer_size (null)", "compute.sigma (1.0)", "experiment=first: "):
+    for piece in ("rounds (auto)", "strategy.buffer_size (null)", "compute.sigma (1.0)", "experiment=first: "):
         assert piece in text
     for piece in ("deployment.wait_seconds (300.0)", "deployment.outage_seconds (null)", "between two polls"):
         assert piece in text

@@ -31,14 +31,16 @@ def test_a_scalar_is_read_as_hydra_reads_it(written, tmp_path):
 
 
 def test_a_switch_is_a_truth_value_but_a_key_is_text(tmp_path):
-    values = read("NO: yes\ncountries: {on: off, 012: 1, 1:10: 2, 3: 4}\n", tmp_path)
-    assert values == {"NO": True, "countries": {"on": False, "012": 1, "1:10": 2, 3: 4}}
+    values = read("NO: yes\ncountries: {on: off, 012: 1, 1:10: 2, 3: 4, 1.1: 5, 1.10: 6}\n", tmp_path)
+    assert values == {"NO": True, "countries": {"on": False, "012": 1, "1:10": 2, 3: 4, 1.1: 5, "1.10": 6}}
 
 
 def test_a_repeated_key_is_refused_but_may_replace_a_merged_one(tmp_path):
     assert read("a: &a {x: 1, y: 2}\nb: {<<: *a, x: 3}\n", tmp_path)["b"] == {"x": 3, "y": 2}
     with pytest.raises(fedsim.ConfigError, match="line 2: cannot be read as yaml: found duplicate key no"):
         read("no: 1\n'no': 2\n", tmp_path)
+    with pytest.raises(fedsim.ConfigError, match="found duplicate key 1"):
+        read("1: a\n1: b\n", tmp_path)
 
 
 def test_what_fedsim_writes_is_read_back(tmp_path):
@@ -86,3 +88,22 @@ def test_a_file_may_have_many_values(tmp_path):
 def test_a_leading_zero_reaches_the_setting(tmp_path):
     (tmp_path / "mine.yaml").write_text("data: table\ndata.path: a.csv\ndata.label: y\ndata.hold_out: 012\n")
     assert compose_run(["experiment=mine.yaml"], tmp_path)[0]["data"]["hold_out"] == "012"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "title: no",
+        "baseline: no",
+        "figure: {labels: {distance: no}}",
+        "claims: [{text: B wins, by: late, method: B, against: [no]}]",
+        "methods: {no: {strategy: fedavg}, B: {like: no}}",
+    ],
+)
+def test_so_is_one_in_a_study(lines, tmp_path):
+    text = f"settings: {{problem: quadratic}}\nbudget: {{rounds: 1}}\n{lines}\n"
+    if "methods" not in lines:
+        text += "methods: {no: {strategy: fedavg}, B: {strategy: fedbuff}}\n"
+    (tmp_path / "study.yaml").write_text(text)
+    with pytest.raises(fedsim.ConfigError, match=r"=False: must be a name; .* needs quotes"):
+        fedsim.compare(tmp_path / "study.yaml", out=tmp_path / "out", dry_run=True)

@@ -49,7 +49,7 @@ def test_a_report_says_when_the_examples_differ():
 def test_equal_training_costs_the_same_or_gets_a_warning_that_names_eval_seconds(seconds):
     def buffered(cohort):
         strategy = FedBuff(fedsim.LocalSGD(lr=0.01, steps=5), buffer_size=2, concurrency=4)
-        return [run(strategy, fedsim.Stop(updates=40), cohort=cohort, eval_seconds=seconds)]
+        return [run(strategy, fedsim.Stop(updates=40), cohort=cohort, eval_every=1, eval_seconds=seconds)]
 
     groups = {"often": buffered(2), "rarely": buffered(10)}
     level = float(groups["often"][0].metrics["val_accuracy"].max()) / 3
@@ -65,7 +65,9 @@ def test_the_advised_eval_seconds_ends_the_warning(seconds):
         groups = {}
         for cohort in (2, 10):
             strategy = FedBuff(fedsim.LocalSGD(lr=0.01, steps=5), buffer_size=2, concurrency=4)
-            groups[str(cohort)] = [run(strategy, fedsim.Stop(updates=40), cohort=cohort, eval_seconds=period)]
+            groups[str(cohort)] = [
+                run(strategy, fedsim.Stop(updates=40), cohort=cohort, eval_every=1, eval_seconds=period)
+            ]
         return " ".join(make_report(groups, target=0.3).warnings)
 
     (advised,) = re.findall(r"eval_seconds \(try (.*?)\)", warnings(seconds))

@@ -431,8 +431,8 @@ def test_unfinished_runs_and_runs_without_evaluations_are_shown_and_in_no_mean(
     rows = {row["group"]: row for row in rows_of(capsys.readouterr().out)}
     assert {label: (row["seeds"], row["final"] != "") for label, row in rows.items()} == {
         "eval_every=0": ("1", False),
-        "eval_every=1": ("2", True),
-        "eval_every=1, seed 0 (unfinished)": ("1", True),
+        "eval_every=auto": ("2", True),
+        "eval_every=auto, seed 0 (unfinished)": ("1", True),
     }
     finals = [pd.read_parquet(tmp_path / f"run{seed}/metrics.parquet")["distance"].iloc[-1] for seed in (0, 1)]
     assert float(rows["eval_every=1"]["final"]) == pytest.approx(np.mean(finals), rel=1e-12)

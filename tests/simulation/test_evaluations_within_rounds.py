@@ -101,6 +101,7 @@ def test_rounds_to_a_target_are_counted_at_the_ends_of_rounds():
 
     assert rounds_to(0.5, [0.1, 0.6, 0.4, 0.3, 0.7, 0.2]) == (2, False, 0.4)
     assert rounds_to(0.5, [0.1, 0.2, 0.4, 0.3, 0.4, 0.9]) == (3, False, 0.3)
+    assert rounds_to(0.5, [0.1, 0.9, 0.4, 0.9, 0.4, 0.3]) == (2, True, 0.3)
 
 
 def test_another_word_is_refused():

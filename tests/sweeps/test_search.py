@@ -147,6 +147,7 @@ def test_a_range_is_checked_with_the_end_that_optuna_includes(sweep, checked) ->
     [
         (["seed=0,1", "local.lr=0.1,0.2"], "seed=0,1: must be one value, a search would choose among several"),
         ([], "nothing to choose; write local.lr=interval(0.01,0.3)"),
+        (["local.steps=range(2,0,-1)"], "the range of a search must ascend"),
         (["local.momentum=range(0,1,0.5)"], "local.momentum=1"),
         (["local.lr=interval(-1,0.5)"], "local.lr=-1.0: must be a number >= 0"),
         (["strategy=fedavg,fedbfuf"], "did you mean 'fedbuff'?"),

@@ -20,8 +20,9 @@ from fedsim.core.explosion import explosion
 from fedsim.core.log import METRIC_COLUMNS
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
 from fedsim.report.computed.run_metrics import late_mean, mean_or_nan
-from fedsim.report.computed.targets import Target, choose_target, cost_at_target, first_reaching
+from fedsim.report.computed.targets import Target, choose_target, cost_at_target
 from fedsim.runs import Run
+from fedsim.runs.grouping.paired import Value
 from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import validation_twin
 from fedsim.runs.reference import is_reference
@@ -136,7 +137,7 @@ class Criterion:
             is_measured &= ~run.within_rounds
         values, times = run.column(self.column)[is_measured], run.column("time")[is_measured]
         if self._scores_cost:
-            reached = cost_at_target(run, self._target, COSTS[self.cost].column)
+            reached = self._cost_at_target(run)
             return math.inf if reached is None else reached.value
         if self.by == "speed":
             costs = self._costs(run)[is_measured]
@@ -154,14 +155,14 @@ class Criterion:
     def _costs(self, run: Run) -> Floats:
         return run.column(COSTS[self.cost].column)
 
-    @property
-    def _target(self) -> Target:
+    def _cost_at_target(self, run: Run) -> Value | None:
         better = "larger" if self.larger_is_better else "smaller"
-        return Target(self.column, self.column, self.level, False, better, self.in_a_row)
+        target = Target(self.column, self.column, self.level, False, better, self.in_a_row)
+        return cost_at_target(run, target, COSTS[self.cost].column)
 
     def has_missed(self, run: Run) -> bool:
         """Return whether ``speed`` puts a run behind those that reach the target."""
-        return self.by == "speed" and (not run.has_metric(self.column) or first_reaching(run, self._target) is None)
+        return self.by == "speed" and (not run.has_metric(self.column) or self._cost_at_target(run) is None)
 
     def loss(self, runs: Sequence[Run]) -> float:
         """Return the mean score of runs, with a sign such that smaller is better; infinity if it is not finite."""

@@ -271,18 +271,17 @@ def first_reaching(run: Run, target: Target, skipped: NDArray[np.bool_] | bool =
 def cost_at_target(run: Run, target: Target, column: str) -> Value | None:
     """Return a cost until a run reached the target; None if it has missed it.
 
-    Rounds are counted at their ends, so that every method has one attempt in each. If only a model within a round
-    has reached the target, that round counts in full.
+    Rounds are counted at their ends, so that every method has one attempt in each. If a run has stopped within a round,
+    its last model stands for the end of that round.
     """
-    costs, row = run.column(column), first_reaching(run, target)
+    costs, skipped = run.column(column), np.zeros(len(run.history), dtype=np.bool_)
+    if column == "round":
+        costs, skipped = costs + run.within_rounds, np.append(run.within_rounds[:-1], False)
+    row = first_reaching(run, target, skipped)
     if row is None:
         return None
-    if column == "round" and run.within_rounds.any():
-        at_end = first_reaching(run, target, skipped=run.within_rounds)
-        if at_end is None:
-            return Value(float(costs[row] + run.within_rounds[row]), step=1.0)
-        row = at_end
-    return Value(float(costs[row]), step=float(costs[row] - costs[max(0, row - 1)]))
+    earlier = costs[:row][~skipped[:row]]
+    return Value(float(costs[row]), step=float(costs[row] - earlier[-1]) if row else 0.0)
 
 
 def cost_to_target(run: Run, target: Target, column: str) -> Value | None:

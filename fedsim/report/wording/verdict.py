@@ -158,7 +158,10 @@ class _Sentences:
         if not ranking.is_tested:
             return "no difference could be tested"
         whose, verb = ("their", "are ") if ranking.best[1:] else ("its", "")
-        if close := [label for label in ranking.tied if label not in ranking.untested]:
+        close = [label for label in ranking.tied if label not in ranking.untested]
+        if len(self.others) == 1:
+            close = self.others
+        if close:
             return f"{whose} lead over {named_or_counted(close)} is not significant"
         return f"{verb}not significantly ahead of all others"
 
@@ -174,8 +177,11 @@ class _Sentences:
         rivals = "each of the others" if self.others[1:] else named(self.others[0])
         if p.startswith("<"):
             return f"It beats {rivals} with p {p}."
+        closest = self.ranking.closest_rival
+        if closest != self.others[0]:
+            return f"It beats {rivals}. The largest p, {p}, is against {named(closest)}, whose gap varies more by seed."
         if self.others[1:]:
-            return f"It beats {rivals}, with p = {p} against its closest rival, {named(self.ranking.closest_rival)}."
+            return f"It beats {rivals}, with p = {p} against its closest rival, {named(closest)}."
         return f"It beats {rivals} with p = {p}."
 
     def gaps(self) -> list[Aside]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.checks import reject_truth_value
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.group_list import Groups
@@ -161,6 +162,7 @@ def methods_by_label(entries: Iterable[Mapping[str, Any]]) -> dict[str, tuple[st
 
 def check_setting_label(key: str, text: object) -> str:
     """Return the user's label for a setting or a metric, which must be a text."""
+    reject_truth_value(f"label {key}", text)
     if not isinstance(text, str) or not text.strip():
         raise ConfigError(f"label {key}={text}: needs a text, such as 'learning rate'")
     return text

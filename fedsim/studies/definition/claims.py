@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from fedsim.configuration.choices import EXECUTION
-from fedsim.core.checks import check_choice, suggest
+from fedsim.core.checks import check_choice, reject_truth_value, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs.grouping.cases import CLAIM_COSTS, CLAIM_MEASURES, Claim
 from fedsim.studies.definition.study import CLAIM_KEYS, Study
@@ -71,6 +71,8 @@ def _claim(where: str, value: Any) -> Claim:
 
 def _texts(where: str, value: Any) -> list[str]:
     values = value if isinstance(value, list) else [] if value is None else [value]
+    for each in values:
+        reject_truth_value(where, each)
     if any(each is None or isinstance(each, Mapping | list) or not str(each).strip() for each in values):
         raise ConfigError(f"{where}={value}: must be text; put it in quotation marks if it has a colon")
     return list(dict.fromkeys(map(str, values)))

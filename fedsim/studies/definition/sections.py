@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
-from fedsim.core.checks import check_choice, check_int, check_number, parse_scalar, suggest
+from fedsim.core.checks import check_choice, check_int, check_number, parse_scalar, reject_truth_value, suggest
 from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
 from fedsim.plots.curves import XAxis
@@ -177,6 +177,7 @@ def read_chosen(value: Any, labels: Collection[str]) -> dict[str, dict[str, dict
 
 def read_title(value: Any) -> str:
     """Return the title on one line; empty without one."""
+    reject_truth_value("title", value)
     if isinstance(value, Mapping | list | tuple):
         raise ConfigError(f"title={value}: must be text; put it in quotation marks if it has a colon or a comma")
     return "" if value is None else " ".join(str(value).split())
@@ -257,6 +258,7 @@ def read_baseline(value: Any, methods: Iterable[Method]) -> str | None:
     """Return the label of the baseline; default: the first method that is no reference."""
     if value is None:
         return next((each.label for each in methods if not each.epochs), None)
+    reject_truth_value("baseline", value)
     return check_choice("baseline", str(value), [each.label for each in methods])
 
 

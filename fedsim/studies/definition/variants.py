@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fedsim.core.checks import check_choice
+from fedsim.core.checks import check_choice, reject_truth_value
 from fedsim.core.errors import ConfigError
 from fedsim.studies.definition.base_merge import LIKE, changed_method, without_like
 from fedsim.studies.definition.sections import as_mapping, read_chosen, read_method
@@ -41,6 +41,7 @@ def _chain(label: str, methods: Mapping[str, Method]) -> list[Method]:
     labels = [label]
     while LIKE in (settings := methods[labels[-1]].settings):
         where = f"method {labels[-1]}: {LIKE}"
+        reject_truth_value(where, settings[LIKE])
         if (name := str(settings[LIKE])) in labels:
             circle = " -> ".join([*labels, name])
             raise ConfigError(f"{where}={name}: the methods form a circle, {circle}; remove like from one of them")
