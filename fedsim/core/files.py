@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import io
 import json
 import os
@@ -19,11 +20,6 @@ from pathlib import Path
 from typing import IO, Any
 
 from fedsim.core.errors import error_text, warn_once
-
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
 
 MAXIMUM_TEXT = 2**24
 """Maximum size of text files in bytes. Configurations and manifests are smaller."""
@@ -49,8 +45,7 @@ def open_plain(path: str | os.PathLike[str]) -> io.BufferedReader:
         OSError: if the file cannot be opened, or is a folder, a pipe or a device.
     """
     if stat.S_ISREG(os.stat(path).st_mode):
-        flags = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
-        file = os.fdopen(os.open(path, flags), "rb")
+        file = os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb")
         if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # the path may have been replaced since the first check
             return file
         file.close()
@@ -184,8 +179,6 @@ def write_new(path: Path, content: Iterable[Any], wait: bool = False) -> None:
 
 def sync(path: Path) -> None:
     """Wait until a file, or the list of files in a folder, is on the disk."""
-    if os.name == "nt" and path.is_dir():  # Windows opens no folders
-        return
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -205,8 +198,6 @@ def is_locked(path: Path) -> bool | None:
     """Return whether :func:`lock_file` holds an existing file, which may be read-only; None without locks."""
     with open_plain(path) as file:
         try:
-            if fcntl is None:
-                return None
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
@@ -222,8 +213,6 @@ def lock_file(path: Path) -> IO[str] | None:
     """
     file = open(path, "r+")  # noqa: SIM115 - returned
     try:
-        if fcntl is None:
-            raise OSError("this system has none")
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         file.close()

@@ -12,7 +12,7 @@ import builtins, ctypes, importlib.abc, io, os, socket, sys, _socket
 
 class Missing(importlib.abc.MetaPathFinder):
     def find_spec(self, name, path=None, target=None):
-        if name in ("fcntl", "resource", "termios", "fedsim.training.native._steps"):
+        if name in ("resource", "termios", "fedsim.training.native._steps"):
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 class OtherLibrary(ctypes.CDLL):
@@ -28,7 +28,7 @@ def without_linux_files(function):
         return function(path, *more, **named)
     return wrapped
 
-for name in ("fcntl", "resource", "termios"):
+for name in ("resource", "termios"):
     sys.modules.pop(name, None)
 sys.meta_path.insert(0, Missing())
 ctypes.CDLL = OtherLibrary

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+from unittest.mock import Mock
 
 from fedsim.cli.main import main
 from fedsim.runs.loading import MARKER
@@ -17,7 +18,7 @@ def test_a_run_that_has_just_begun_is_running_and_then_stopped(tmp_path, capsys,
         assert main(["list", str(tmp_path)]) == 0
     assert capsys.readouterr() == (f"{path}: running\n1 run: 1 running\n", "")
     assert statuses_of([path]) == {path: "stopped"}
-    monkeypatch.setattr("fedsim.core.files.fcntl", None)
+    monkeypatch.setattr(fcntl, "flock", Mock(side_effect=OSError("No locks available")))
     assert statuses_of([path]) == {path: "unfinished"}
 
 

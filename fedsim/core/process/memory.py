@@ -126,10 +126,7 @@ def _heap_function(name: str) -> Any:
     """Return a function of the C library; None if it does not exist, or if the user has configured the heap."""
     if any(each in os.environ for each in HEAP_VARIABLES):
         return None
-    try:
-        return getattr(ctypes.CDLL(None), name, None)
-    except (OSError, TypeError):  # Windows
-        return None
+    return getattr(ctypes.CDLL(None), name, None)
 
 
 @contextlib.contextmanager

@@ -99,9 +99,8 @@ UPTIME = 1_000_000
 CLOCKS = ("time", "monotonic", "perf_counter", "process_time", "thread_time")
 """The functions of the module ``time`` that return seconds. Each has a variant ``NAME_ns`` that returns nanoseconds."""
 
-INTERRUPT_SIGNAL: int | None = getattr(signal, "SIGURG", None)
-"""The signal with which :class:`AppClock` interrupts the app. By default, programs ignore this signal. None on Windows,
-which does not have it."""
+INTERRUPT_SIGNAL = signal.SIGURG
+"""The signal with which :class:`AppClock` interrupts the app. By default, programs ignore this signal."""
 
 
 class AppClock:
@@ -221,7 +220,7 @@ class AppClock:
             f"the app sleeps or uses the Grid in another thread ({threading.current_thread().name}); in virtual time "
             "only the thread that Flower calls the app in can do so"
         )
-        if INTERRUPT_SIGNAL is not None and signal.getsignal(INTERRUPT_SIGNAL) == self._interrupt:
+        if signal.getsignal(INTERRUPT_SIGNAL) == self._interrupt:
             signal.pthread_kill(self._thread, INTERRUPT_SIGNAL)
         raise SystemExit(str(self.failure))
 
@@ -265,7 +264,7 @@ class AppClock:
 
         with ExitStack() as stack:
             stack.enter_context(replaced("import_statement", import_for_app))
-            if INTERRUPT_SIGNAL is not None and threading.current_thread() is threading.main_thread():
+            if threading.current_thread() is threading.main_thread():
                 stack.callback(signal.signal, INTERRUPT_SIGNAL, signal.signal(INTERRUPT_SIGNAL, self._interrupt))
             for module in list(sys.modules.values()):
                 names = getattr(module, "__dict__", None)

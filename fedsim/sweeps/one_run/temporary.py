@@ -8,6 +8,7 @@ system may not show the locks of other machines.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import socket
@@ -16,11 +17,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
-
 
 @contextlib.contextmanager
 def temporary_folder(prefix: str, parent: Path | None = None) -> Iterator[Path]:
@@ -28,7 +24,7 @@ def temporary_folder(prefix: str, parent: Path | None = None) -> Iterator[Path]:
     name = f"lock-{socket.gethostname()}"
     for folder in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*"):
         with contextlib.suppress(OSError):  # also for a folder without the file, whose command may still run
-            if fcntl is not None and folder.lstat().st_uid == os.getuid() and not folder.is_symlink():
+            if folder.lstat().st_uid == os.getuid() and not folder.is_symlink():
                 _delete_if_abandoned(folder, name)
     with tempfile.TemporaryDirectory(prefix=prefix, dir=parent, ignore_cleanup_errors=True) as path:
         draft = Path(path, "lock")
@@ -47,6 +43,4 @@ def _delete_if_abandoned(folder: Path, name: str) -> None:
 
 def _lock(file: IO[str]) -> None:
     """Lock a file until it is closed, or raise an ``OSError``."""
-    if fcntl is None:
-        raise OSError("this system has no locks")
     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

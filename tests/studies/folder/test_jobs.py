@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import fedsim
-from fedsim.core import files
 from fedsim.studies.folder import jobs
 from fedsim.studies.running.stages import Stages
 
@@ -48,7 +48,7 @@ def test_a_job_waits_only_for_a_living_one_with_another_version(capsys, monkeypa
     Path(f"out/{jobs.PREFIX}-killed").write_text('{"b": "1"}')
     assert not waits(b="2")
     assert not any(Path("out").glob(f"{jobs.PREFIX}-*"))
-    monkeypatch.setattr(files, "fcntl", None)
+    monkeypatch.setattr("fcntl.flock", Mock(side_effect=OSError("No locks available")))
     with jobs.taking_turns(Path("out"), {"b": "1"}):
         assert not waits(b="2")
 
