@@ -113,10 +113,8 @@ def is_image(path: Path) -> bool:
 
 
 def _pillow() -> Any:
-    try:
-        from PIL import Image
-    except ImportError:
-        raise ConfigError("data: images need the package Pillow: pip install pillow") from None
+    from PIL import Image
+
     return Image
 
 

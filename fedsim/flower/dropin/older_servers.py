@@ -134,10 +134,8 @@ def grid_of(server: Server) -> Any:
 @functools.cache
 def take_over_fit(kind: type[Any]) -> None:
     """Let Flower's ``Server.fit`` call ``_fit(server, num_rounds, timeout)`` of a strategy of this class."""
-    try:
-        from flwr.server import Server
-    except ImportError:  # a release without the older interface
-        return
+    from flwr.server import Server
+
     original = Server.fit
 
     @functools.wraps(original)
