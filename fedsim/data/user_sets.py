@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -14,9 +14,6 @@ from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
 from fedsim.data.client_sets import FOR_CLIENTS, ClientSets, has_data_sets
 from fedsim.data.examples import OR_ITEMS, first_sha256, is_indexable, transform_is_random, unreadable_example
 from fedsim.data.transform_seeds import seed_transforms
-
-if TYPE_CHECKING:
-    pass
 
 
 class NoTensorError(ConfigError):

@@ -76,9 +76,9 @@ class Kept(NamedTuple):
         return min(count * (self.initial + self.later), self.budget)
 
 
-def estimated_bytes(sim: Simulation, budget: float | None = None) -> float:
-    """Return the memory that a run will probably need at its peak; arguments as for :func:`check_memory`."""
-    return sum(each.bytes for each in _needs(sim, _kept(sim, budget)))
+def estimated_bytes(sim: Simulation) -> float:
+    """Return the memory that a run will probably need at its peak without a budget for the clients' state."""
+    return sum(each.bytes for each in _needs(sim, _kept(sim, None)))
 
 
 def check_memory(sim: Simulation, budget: float | None = None, has_folder: bool = True) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from omegaconf import OmegaConf
@@ -30,13 +30,13 @@ def is_of_federations(key: str) -> bool:
     return key_of(key).partition(".")[0] in (*OF_FEDERATIONS, "cohort", "patience")
 
 
-def without_federation(settings: Mapping[str, Any], composer: Composer, search_path: Sequence[str] = ()) -> list[str]:
+def without_federation(settings: Mapping[str, Any], composer: Composer) -> list[str]:
     """Return the overrides that undo what the ``experiment`` of a reference line sets in ``OF_FEDERATIONS``."""
     own = {key_of(key).partition(".")[0] for key in settings if key != "strategy" and not key.startswith("~")}
     groups = [group for group in OF_FEDERATIONS if group not in own]
     overrides = [f"{group}={default_name(group)}" for group in groups if group != "strategy"]
     chosen = [f"{key}={value_text(settings[key])}" for key in ("experiment", "strategy") if key in settings]
-    config = composer([*search_path, *chosen, *overrides])
+    config = composer([*chosen, *overrides])
     for group in groups:
         values: Any = OmegaConf.to_container(config[group])
         defaults = {"_target_": values["_target_"]} if group == "strategy" else default_settings(group)

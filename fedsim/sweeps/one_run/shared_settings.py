@@ -44,27 +44,24 @@ def key_of(override: str) -> str:
     return override.partition("=")[0].lstrip("+~")
 
 
-def without_unused(
-    members: Sequence[Member], may_drop: MayDrop | None = None, composer: Compose | None = None
-) -> list[list[str]]:
+def without_unused(members: Sequence[Member], composer: Compose) -> list[list[str]]:
     """Return the runs in the same order, each without the overrides that it has no use for, and name these.
 
     Runs that differed only in such overrides become equal. Other errors are left to the checks of the sweep.
 
     Args:
         members: the overrides of each run.
-        may_drop: the keys that may be left out; default: all.
         composer: a composer whose cache is shared with other steps.
 
     Raises:
         ConfigError: if no run uses an override.
     """
     variants = [tuple(each for each in run if _can_matter(each)) for run in members]
-    distinct, composer = list(dict.fromkeys(variants)), composer or Composer()
+    distinct = list(dict.fromkeys(variants))
     if len(distinct) < 2:
         return [list(each) for each in members]
     with LiveProgress(f"sweep of {len(members)}") as progress:
-        fitted = {each: fit(each, composer, may_drop) for each in progress.show_each(distinct, "composing")}
+        fitted = {each: fit(each, composer) for each in progress.show_each(distinct, "composing")}
     _warn_of_dropped(fitted)
     kept = _fewest_overrides(fitted)
     pairs = zip(members, variants, strict=True)
@@ -107,7 +104,7 @@ def optional_keys(probes: Sequence[Member], composer: Compose) -> set[str]:
 
 
 def fit(member: Member, composer: Compose, may_drop: MayDrop | None = None) -> Fitted:
-    """Leave out overrides of one run until its parts can be built; arguments as in :func:`without_unused`."""
+    """Leave out overrides of one run until its parts can be built; without ``may_drop``, any key may be left out."""
     kept = list(member)
     dropped: dict[str, ConfigError] = {}
     while True:
