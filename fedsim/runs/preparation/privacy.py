@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.communication.privacy import Accountant, GaussianNoise, PrivateMean, composed_epsilon
+from fedsim.communication.privacy import Accountant, GaussianNoise, Inherited, PrivateMean, composed_epsilon
 from fedsim.core.errors import ConfigError
 from fedsim.core.shortcuts import ending_override
 from fedsim.data.tables.settings import RANGES
@@ -27,6 +27,7 @@ from fedsim.runs.provenance.initial_privacy import (
     INITIAL_MODEL,
     OTHER_NEIGHBOURS,
     RELEASES,
+    UNREADABLE,
     inherited_by,
     stored_with,
 )
@@ -98,14 +99,17 @@ def inherit_privacy(sim: Simulation, initial: str | Path | None, resumed: Any = 
     ``resumed`` is its directory.
     """
     channel, accountant = sim.channel, _accountant(sim)
-    if initial is None:
+    if initial is None or (accountant is None and channel.example_accountant is None):
         return
-    if channel.example_accountant is not None:
-        found = examples.inherit_examples(sim, channel.example_accountant, initial)
-    elif accountant is not None:
-        found = inherited_by(sim, accountant.neighbours, initial)
-    else:
-        return
+    try:
+        file = Path(initial).expanduser().resolve()
+        if channel.example_accountant is not None:
+            found = examples.inherit_examples(sim, channel.example_accountant, file)
+        else:
+            assert accountant is not None
+            found = inherited_by(sim, accountant.neighbours, file)
+    except UNREADABLE:
+        found = Inherited(not_covered=(INITIAL_MODEL,))
     # The run of `initial` may have changed or been deleted since a resumed run began. Checkpoints have the divergences.
     channel.inherited = stored_with(resumed) or found._replace(noise_key=int(vector_sha256(sim.current)[:12], 16))
     channel.noise_source = channel.noise_source.branch(channel.inherited.noise_key)
