@@ -27,6 +27,7 @@ from fedsim.configuration.overrides import warn_of_repeated_keys
 from fedsim.configuration.yaml_files import SettingsLoader
 from fedsim.core.checks import check_int, check_path
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
+from fedsim.core.files import write_files
 from fedsim.core.process import interruptible
 from fedsim.core.repeats import run_warnings
 from fedsim.core.shell import quoted
@@ -34,7 +35,7 @@ from fedsim.core.terminal import print_wrapped
 from fedsim.flower.checks.deployable import check_deployable, check_public_fit, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
-from fedsim.flower.launch.app_files import LISTED, PROJECT, app_files, listing, read_project, write_app
+from fedsim.flower.launch.app_files import LISTED, PROJECT, app_files, listing, read_project
 from fedsim.flower.launch.certificates import check_host, renew_server
 from fedsim.flower.launch.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.launch.federation_folder import further_instructions, next_run_folder, read_federation
@@ -279,7 +280,7 @@ def _write_and_instruct(
             text = further_instructions(federation.folder, place, deployment.out)
         else:
             text = _write_federation(options, federation.folder, deployment)
-        write_app(place / "app", deployment.files)
+        write_files(place / "app", deployment.files)
     if stored is not None:
         print(one_line(f"# The settings come from {stored.path}."))
     print(one_line(f"# The nodes get the files in {place / 'app'}: ") + listing(deployment.files), text, sep="\n")
@@ -332,7 +333,7 @@ def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path
             commands = write_deployment(
                 folder, HOST, port, ports, launch["reply_bytes"], run_config, encrypted=launch["tls"]
             )
-            write_app(folder / "app", files)
+            write_files(folder / "app", files)
             with LocalDeployment(folder, {STATE_VARIABLE: str(states)}) as deployment:
                 deployment.start(commands)
                 deployment.run(commands.run, out, resume)

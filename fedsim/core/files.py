@@ -14,7 +14,7 @@ import os
 import pickle
 import re
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
@@ -175,6 +175,13 @@ def write_new(path: Path, content: Iterable[Any], wait: bool = False) -> None:
         except BaseException:
             path.unlink()
             raise
+
+
+def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Write files to a folder, given their contents by relative path. This is not atomic."""
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
 
 
 def sync(path: Path) -> None:

@@ -77,13 +77,6 @@ def listing(names: Iterable[str]) -> str:
     return ", ".join(map(one_line, sorted(names)))
 
 
-def write_app(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Write the result of :func:`app_files` to a folder."""
-    for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
-
-
 def use_named_code() -> None:
     """In a process of an app, let imports find ``NAMED_CODE``.
 
