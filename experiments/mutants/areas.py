@@ -9,7 +9,6 @@ AREAS = {
     "tuning": {
         "fedsim/studies/reuse": "longer",
         "fedsim/studies/running": "search stages tuning",
-        "fedsim/studies/folder": "tuning_seeds",
         "fedsim/report": "choosing",
         "fedsim/report/computed": "choice",
     },

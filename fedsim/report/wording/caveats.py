@@ -1,4 +1,4 @@
-"""Warnings about runs whose numbers do not mean what they seem to: budgets cut short, rare evaluations, divergence."""
+"""Warnings about runs whose numbers do not mean what they seem to, such as rare evaluations or divergence."""
 
 from __future__ import annotations
 
