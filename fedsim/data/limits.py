@@ -8,7 +8,7 @@ unpacked parquet file may fill it, and other tables a quarter of it. Rows times 
 
 from __future__ import annotations
 
-import sys
+import resource
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.process.resources import enforced_memory, job_memory
@@ -19,10 +19,6 @@ COPIES_OF_TEXT = 4
 
 def memory_limit() -> float:
     """Return the bytes that this process may use: those of the machine or container, or of ``ulimit``."""
-    if sys.platform == "win32":
-        return enforced_memory()
-    import resource
-
     limits = [resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
     return min([enforced_memory(), *(each for each in limits if each != resource.RLIM_INFINITY)])
 

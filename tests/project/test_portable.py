@@ -9,10 +9,13 @@ from pathlib import Path
 
 OTHER_SYSTEM = """
 import builtins, ctypes, importlib.abc, io, os, socket, sys, _socket
+import psutil._common
+
+psutil._common.open = open  # psutil has other code for each system, and that for Linux must read /proc
 
 class Missing(importlib.abc.MetaPathFinder):
     def find_spec(self, name, path=None, target=None):
-        if name in ("resource", "termios", "fedsim.training.native._steps"):
+        if name == "fedsim.training.native._steps":
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 class OtherLibrary(ctypes.CDLL):
@@ -28,8 +31,6 @@ def without_linux_files(function):
         return function(path, *more, **named)
     return wrapped
 
-for name in ("resource", "termios"):
-    sys.modules.pop(name, None)
 sys.meta_path.insert(0, Missing())
 ctypes.CDLL = OtherLibrary
 for name in ("sched_getaffinity", "memfd_create", "posix_fallocate", "pidfd_open", "copy_file_range"):

@@ -100,13 +100,11 @@ def enforced_memory() -> float:
 
 
 def free_memory() -> float:
-    """Return how many more bytes this process can get, within its limits; infinity if unknown."""
-    try:
-        import resource
+    """Return how many more bytes this process can get, within its limits."""
+    import resource
 
-        import psutil
-    except ImportError:
-        return math.inf
+    import psutil
+
     used, (addresses, _) = psutil.Process().memory_info(), resource.getrlimit(resource.RLIMIT_AS)
     limits = [psutil.virtual_memory().available, usable_memory() - used.rss]
     return max(0.0, float(min(limits if addresses == resource.RLIM_INFINITY else [*limits, addresses - used.vms])))
@@ -119,15 +117,13 @@ def reset_peak_memory() -> None:
 
 
 def peak_memory() -> int:
-    """Return the largest amount of main memory that this process has used so far, in bytes; 0 if unknown."""
+    """Return the largest amount of main memory that this process has used so far, in bytes."""
     try:  # on Linux, where getrusage() would also count the parent process
         status = Path("/proc/self/status").read_text()
         return 1024 * int(status.partition("VmHWM:")[2].split()[0])
     except (OSError, IndexError):
         pass
-    try:
-        import resource
-    except ImportError:  # Windows
-        return 0
+    import resource
+
     unit = 1 if sys.platform == "darwin" else 1024
     return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
