@@ -15,7 +15,8 @@ class Fit(NamedTuple):
 
     on_public_rows: bool = False
     scales_features: bool = True
-    scales_targets: bool = True
+    scales_targets: bool | None = None
+    """None leaves it to the problem."""
 
     @classmethod
     def of(cls, encoding: Encoding) -> Fit:

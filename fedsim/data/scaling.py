@@ -25,6 +25,9 @@ many of these numbers occur in the first ``CHUNK`` rows. Features of a table, su
 CHUNK = 1000
 """Number of examples that are converted at a time, to keep temporary copies small."""
 
+FLAG_DEVIATION = 0.25
+"""Standardised by its own deviation, a category of one row in 300 would be 17, and make a regression diverge."""
+
 
 def check_moments(mean: Any, std: Any) -> tuple[list[float] | None, list[float] | None]:
     """Check the settings ``mean`` and ``std``, a number or a list each, and return them as lists."""
@@ -150,6 +153,15 @@ def channel_moments(images: Tensor) -> Moments:
             deviation, mean = torch.std_mean(channel.double(), correction=0)
             moments.append((mean.item(), deviation.item()))
     return tuple(moments)
+
+
+def with_bounded_flags(moments: Moments, rows: Tensor) -> Moments:
+    """Return the moments of features ``[n, d]`` with at least ``FLAG_DEVIATION`` for those that are 0 or 1."""
+    are_flags = ((rows == 0) | (rows == 1)).flatten(1).all(0).tolist()
+    bounded = []
+    for (mean, deviation), is_flag in zip(moments, are_flags, strict=True):
+        bounded.append((mean, FLAG_DEVIATION if is_flag and 0 < deviation < FLAG_DEVIATION else deviation))
+    return tuple(bounded)
 
 
 def rescaled(images: Tensor, before: Moments | None, after: Moments) -> Tensor:

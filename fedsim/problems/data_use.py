@@ -74,6 +74,7 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     surprises = [*_changed_axes(problem, data), *problem._doubts_about_forms]
     lines = [
         f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
+        *_lines_about_targets(encoding),
         *surprises,
         f"training examples held out: {', '.join(parts) or 'none'}",
         *_lines_about_tests(problem, data, held_out),
@@ -115,6 +116,14 @@ def _changed_axes(problem: Any, data: Dataset) -> list[str]:
         return []
     change = data.as_given.changed_axis(problem.encoding.shape)
     return [f"inputs: {change}"] if change else []
+
+
+def _lines_about_targets(encoding: Encoding) -> list[str]:
+    if encoding.target_moments:
+        return ["targets: standardised for the loss; metrics and predictions keep their unit"]
+    if encoding.targets == "numbers" and encoding.inputs["kind"] == "table":
+        return ["targets: not scaled; large numbers need problem.scale_targets=true"]
+    return []
 
 
 def _lines_about_tests(problem: Any, data: Dataset, held_out: Mapping[str, _HeldOut]) -> list[str]:

@@ -85,7 +85,7 @@ def test_each_member_of_a_sweep_inherits_what_its_part_has():
     words = "experiment=defences partition=iid,dirichlet ~partition.minimum ~attack ~eval_every rounds=1 out=sweep"
     runs = fedsim.sweep(*words.split(), jobs=1)
     assert {run.setting("partition.alpha") for run in runs} == {None, 0.5}
-    assert {(run.manifest["choices"]["attack"], run.setting("eval_every")) for run in runs} == {("none", 1)}
+    assert {(run.manifest["choices"]["attack"], run.setting("eval_every")) for run in runs} == {("none", "auto")}
     assert 10 not in {run.setting("partition.minimum") for run in runs}
 
 

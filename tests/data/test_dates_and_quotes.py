@@ -27,7 +27,17 @@ def test_a_date_is_its_days_since_1970(form):
     assert sorted([*data.train_x[:, 0].tolist(), *data.test_x[:, 0].tolist()]) == days
 
 
-@pytest.mark.parametrize("codes", [("T1", "T2"), ("5-9", "10-14"), ("May", "June"), ("2018-19", "2019-20")])
+@pytest.mark.parametrize(
+    "codes",
+    [
+        ("T1", "T2"),
+        ("5-9", "10-14"),
+        ("May", "June"),
+        ("2018-19", "2019-20"),
+        ("8140/3", "8500/2"),
+        ("1/1000", "1/2000"),
+    ],
+)
 def test_codes_that_pandas_takes_for_dates_are_categories(codes):
     assert loaded([*codes] * 20).train_x.unique().tolist() == [0, 1]
 

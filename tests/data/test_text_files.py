@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import shutil
+from unittest import mock
 
 import pandas as pd
 import pytest
 from support.chat_templates import chat
 
 import fedsim
+from fedsim.core.errors import ConfigError
 from fedsim.data.files import TableFile
 from fedsim.data.tables.parts import read_new_rows
 
@@ -153,3 +155,15 @@ def test_an_empty_chat_can_be_skipped(empty, tmp_path):
     assert len(examples(tmp_path / "a.json", messages="messages", skip_unlabelled=True)[0]) == 2
     with pytest.raises(fedsim.ConfigError, match=r"first row 1; .*skip_unlabelled"):
         examples(tmp_path / "a.json", messages="messages")
+
+
+@pytest.mark.parametrize("other", ["iso8859-3", "utf-8"])
+def test_a_wrong_guess_does_not_make_two_classes_of_one(other, tmp_path):
+    text = "x,label\n" + "1,daño\n2,sano\n" * 10
+    (tmp_path / "a.csv").write_bytes(text.encode("cp1252"))
+    (tmp_path / "b.csv").write_bytes(f"{text}3,sano\n".encode(other))
+    guesses = {text.encode("cp1252"): "iso8859-2"}
+    with mock.patch("chardet.detect", lambda content, **_: {"encoding": guesses.get(content, other)}):
+        with pytest.raises(ConfigError, match=r"dańo in a\.csv and daño in b\.csv .* set data\.charset"):
+            TableFile(str(tmp_path), client="file").load()
+        assert TableFile(str(tmp_path), client="file", charset="cp1252").load().label_names == ("daño", "sano")

@@ -59,7 +59,9 @@ def test_the_labels_of_a_study_are_in_all_its_tables_and_figures(tmp_path, capsy
     (warning,) = (line for line in result.report.warnings if "labels" in line)
     assert warning.startswith("figure.labels: acuracy: has no effect")
     for name in ("report.md", "report_table.tex", "report_std.tex", "report_std.md", "tuning.md"):
-        text = re.sub("Warning: .*|The cases of the warnings(?s:.*)", "", (tmp_path / name).read_text())
+        text = re.sub(
+            "Warning: .*|.*, chosen by .*|The cases of the warnings(?s:.*)", "", (tmp_path / name).read_text()
+        )
         assert "mAcc" in text
         assert not re.findall(r"(?i:accuracy)|MAcc|local\.\w+", text), name
     assert set(result.table["metric"]) == {"accuracy"}

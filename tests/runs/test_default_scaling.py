@@ -118,3 +118,29 @@ def test_a_stopped_run_keeps_its_unscaled_data_frame(tmp_path):
         simulate(regression(raw), out=tmp_path, observer=stop, **settings)
     resumed = simulate(regression(frame_data()), out=tmp_path, resume=True, **settings)
     torch.testing.assert_close(resumed.model, simulate(regression(raw), **settings).model, rtol=0, atol=0)
+
+
+def test_a_rare_category_is_no_large_input():
+    frame = FRAME.assign(code=["rare", *["usual"] * 199], flag=[1, *[0] * 199], half=[0, 1] * 100)
+    by_default, stated = (
+        Dataset.from_frame(frame, test=frame, label="y", targets="numbers", **more).train_x[0, 2:].abs()
+        for more in ({}, {"scaling": "features"})
+    )
+    assert by_default.tolist() == pytest.approx([0.995 / 0.25] * 3 + [1])
+    assert stated.tolist() == pytest.approx([199**0.5] * 3 + [1])
+
+
+def test_a_copy_of_a_model_keeps_its_predictions_with_its_encoding_and_says_so_without(tmp_path, caplog):
+    def own(data, **settings):
+        return regression(data, nn.Linear(2, 1), **settings)
+
+    first = simulate(own(frame_data(), scale_targets=True), rounds=8, out=tmp_path / "run")
+    (tmp_path / "copy").mkdir()
+    initial = shutil.copy(tmp_path / "run/model.safetensors", tmp_path / "copy")
+    assert simulate(own(frame_data()), initial=initial).metrics.mean_absolute_error.item() < 0.01
+    assert "has no encoding.json beside it" in caplog.text
+    shutil.copy(first.path / "encoding.json", tmp_path / "copy")
+    old = FRAME[FRAME.age > 60]
+    others = Dataset.from_frame(old, test=old, targets="numbers")
+    assert simulate(own(others, scale_targets=False), initial=initial).metrics.mean_absolute_error.item() < 0.01
+    assert "scale_targets=false: has no effect" in caplog.text

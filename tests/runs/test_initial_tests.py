@@ -120,3 +120,15 @@ def test_a_run_without_evaluations_passes_the_doubt_on_and_a_copy_ends_it():
         run_and_rows("data.path=new.csv initial=second/model.safetensors out=third")
     shutil.copy("second/model.safetensors", "copy.safetensors")
     assert run_and_rows("data.path=new.csv initial=copy.safetensors out=third")[0].finished
+
+
+def test_a_model_may_be_tested_at_a_new_site_but_not_at_one_that_has_trained():
+    rows = pd.read_csv("new.csv").assign(site=np.repeat(list("abcde"), 50))
+    rows[:150].to_csv("three.csv", index=False)
+    rows[:200].to_csv("four.csv", index=False)
+    sites = "data.client=site partition=natural"
+    _, trained, _ = run_and_rows(f"{sites} data.path=three.csv out=first")
+    again = f"{sites} data.path=four.csv initial=first/model.safetensors rounds=0"
+    assert run_and_rows(f"{again} data.hold_out=d out=second")[2].isdisjoint(trained)
+    with pytest.raises(ConfigError, match="may have been trained on the test rows"):
+        run_and_rows(f"{again} data.hold_out=a out=third")

@@ -200,3 +200,11 @@ def test_a_stopped_run_keeps_the_rows_on_which_it_has_fitted(tmp_path, monkeypat
     resumed = simulate(problem(), rounds=6, out=tmp_path, resume=True)
     torch.testing.assert_close(resumed.model, expected.model, rtol=0, atol=0)
     assert bool(resumed.guarantee.not_covered) != is_public
+
+
+def test_a_column_that_the_public_rows_lack_is_named(tmp_path, caplog):
+    FRAME[:80].drop(columns="site").to_csv(tmp_path / "train.csv", index=False)
+    PUBLIC.drop(columns="site").assign(chol=np.nan).to_csv(tmp_path / "test.csv", index=False)
+    problem = fedsim.Classification(TableFile(str(tmp_path), fill="median"), Logistic(), Iid())
+    simulate(problem)
+    assert "chol: not scaled, because the public test rows have only one value or none" in caplog.text

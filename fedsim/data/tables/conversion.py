@@ -16,6 +16,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
 from fedsim.data.findings import Findings, Misfit, MisfitError
 from fedsim.data.fitting import FIT
+from fedsim.data.scaling import with_bounded_flags
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.codes import unify_codes
 from fedsim.data.tables.features import (
@@ -104,6 +105,8 @@ class Conversion:
         findings = self._findings(tables, split, labels, inputs)
         values = _split_values(values, split)
         ranges = self._ranges(train, inputs, values[0])
+        if split.public and given is None and self.scaling in (None, "features"):
+            _warn_of_constants(train, inputs, values[1], split.public_tests)
         for table in tables:
             table.keep(slice(0))
         x, fitted = self._scaled(inputs, values, split.public_tests)
@@ -303,6 +306,8 @@ class Conversion:
             rows = raw(1)[public] if public else raw(0)
             fitted = Encoding(shape=tuple(rows.shape[1:]), scaling=scaling, inputs=shaped)
             fitted = replace(fitted, moments=fitted.moments_of(rows) if public else fit_moments(rows, scaling))
+            if self.scaling is None:
+                fitted = replace(fitted, moments=with_bounded_flags(fitted.moments or (), rows))
             del rows  # twice as large as the standardised inputs
         return [inputs.encoded(name, each, fitted) for each in values], fitted
 
@@ -331,6 +336,16 @@ def _on_public_rows(feature: Feature, tables: Sequence[Table], split: Split, rol
         return replace(feature, fill=0.0)
     average = np.nanmedian if roles.fill == "median" else np.nanmean
     return replace(feature, fill=float(average(values.astype(np.float64))))
+
+
+def _warn_of_constants(table: Table, inputs: TableInputs, test: list[NDArray[Any]], public: list[int]) -> None:
+    """Warn of the columns of numbers that a private run cannot scale, given the values of its test rows."""
+    pairs = zip(inputs.features, test, strict=True)
+    if names := [shown(each.name) for each, values in pairs if each.kind == "number" and not np.ptp(values[public])]:
+        table.warn(
+            f"{listed(names)}: not scaled, because the public test rows have only one value or none; if the training "
+            "rows have large values, add such test rows, or leave it out"
+        )
 
 
 def _split_values(values: list[list[NDArray[Any]]], split: Split) -> list[list[NDArray[Any]]]:

@@ -19,7 +19,7 @@ WHOLE_DATE = re.compile(
 """Texts that can only be meant as dates."""
 
 SHORT_DATE = re.compile(
-    rf"(\d\d?([-/])\d\d?\2\d\d|\d\d\.\d\d\.\d\d|\d\d?-{_MONTH}-\d\d)( \d\d?:\d\d.*)?|\d{{4}}-\d\d|\d\d?/\d{{4}}"
+    rf"(\d\d?([-/])\d\d?\2\d\d|\d\d\.\d\d\.\d\d|\d\d?-{_MONTH}-\d\d)( \d\d?:\d\d.*)?|\d{{4}}-\d\d"
     rf"|{_MONTH}[ -]\d{{4}}|\d\d?:\d\d(:\d\d)?( [ap]m)?",
     re.I,
 )
@@ -50,7 +50,10 @@ def days(moments: Any) -> NDArray[np.float64]:
 
 def looks_like_date(text: str) -> bool:
     """Return whether a text has the form of a date or time."""
-    return any(each.fullmatch(text) for each in (WHOLE_DATE, SHORT_DATE, _MONTH_AND_YEAR))
+    if WHOLE_DATE.fullmatch(text) or SHORT_DATE.fullmatch(text):
+        return True
+    # The titre 1/1000 and the tumour code 8140/3 have no likely year.
+    return bool(_MONTH_AND_YEAR.fullmatch(text) and re.search(r"(18|19|20)\d\d", text))
 
 
 def may_be_date(text: str) -> bool:

@@ -46,12 +46,13 @@ def read_delimited(where: str, path: Path, form: FileFormat, wanted: Collection[
         columns = cells_of_rows(where, _rows(where, content, offset, separator, start), head, start, start > 0)
     if content.count(b'"', offset):
         _check_quotes(where, columns, separator, lines[max(reader.line_num - 1, 0)], head, start)
-    notes = []
+    notes, guess = [], None
     if form.charset is None and "utf" not in charset:
+        guess = charset
         notes.append(f"read as {charset}; if letters look wrong, set data.charset")
     elif charset != "utf-8":
         notes.append(f"read as {charset}")
-    return Cells(above[:-1], above[-1] if above else None, columns, notes, separator)
+    return Cells(above[:-1], above[-1] if above else None, columns, notes, separator, guessed_charset=guess)
 
 
 def _check_quotes(where: str, columns: list[Any], separator: str, line: str, head: list[Row], start: int) -> None:

@@ -38,6 +38,7 @@ class Cells(NamedTuple):
     separator: str = ""
     are_records: bool = False
     """True for JSON, which has no notes below the table, and whose texts do not show the decimal mark of numbers."""
+    guessed_charset: str | None = None
 
 
 def extent(row: Row) -> int:

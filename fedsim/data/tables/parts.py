@@ -15,7 +15,7 @@ import pandas as pd
 from fedsim.core.checks import plain_name
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.batches import LABEL_COLUMNS
-from fedsim.data.summary import counted, listed
+from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.folders import TableFiles, client_names, find_files, table_kind, twins_of, without_part
 from fedsim.data.tables.oddities import check_rows
 from fedsim.data.tables.reading import read_file
@@ -54,6 +54,7 @@ def read_parts(
     tables = _read_alike(files, read, texts)
     for table, name in zip(tables, _short_names(files), strict=True):
         table.files = [name]
+    _check_guesses(where, tables)
     if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
         for at, name in enumerate(_site_names(found.train, found.test)):
             frame = tables[at].frame  # with over 100 columns, `assign` would print a PerformanceWarning
@@ -69,6 +70,24 @@ def _check_format(form: FileFormat, files: Sequence[Path]) -> None:
         value = getattr(form, key)
         if value is not getattr(FileFormat, key) and not any(table_kind(each) in kinds for each in files):
             raise ConfigError(f"data.{key}={value}: has no effect with {table_kind(files[0])} files")
+
+
+def _check_guesses(where: str, tables: Sequence[Table]) -> None:
+    """Reject files in which a guessed character set turns one name into two, such as ``daño`` and ``dańo``."""
+    if len(tables) == 1 or not any(each.guessed_charset for each in tables):
+        return
+    first: dict[bytes, tuple[str, Table]] = {}
+    for table in tables:
+        columns = table.frame.select_dtypes(exclude=["number", "bool"])
+        for text in {text for name in columns if not table.holds_lists(name) for text in table.texts(name)[0]}:
+            # A name in Unicode stands for the bytes with which a Western Excel would save it.
+            content = text.encode(table.guessed_charset or "cp1252", "backslashreplace")
+            other, its_table = first.setdefault(content, (text, table))
+            if other != text:
+                raise ConfigError(
+                    f"{where}: {shown(other)} in {its_table.files[0]} and {shown(text)} in {table.files[0]} seem to be "
+                    "one name in a wrongly guessed character set; set data.charset, such as cp1252"
+                )
 
 
 def _read_alike(files: Sequence[Path], read: Callable[..., Table], texts: Sequence[Any]) -> list[Table]:

@@ -71,7 +71,7 @@ def read_file(
             else:
                 cells = (read_sheet if kind == "xlsx" else read_delimited)(where, path, form, wanted)
             verbatim += _first_column_among(one_of, where, form.columns or cells.header or ())
-            table = Table(where, pd.DataFrame(), [path.name], notes=cells.notes)
+            table = Table(where, pd.DataFrame(), [path.name], notes=cells.notes, guessed_charset=cells.guessed_charset)
             _fill(table, cells, form, verbatim, texts)
             for name, values in lists.items():
                 table.frame[name] = pd.Series([values[row - 1] for row in table.frame.index], table.frame.index, object)

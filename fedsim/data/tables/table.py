@@ -49,6 +49,7 @@ class Table:
         unwanted: the columns that messages have advised to leave out.
         misfits: what does not fit the encoding of the rows.
         fitted_on: the rows on which that encoding is fitted, ``training`` or ``test``.
+        guessed_charset: that of a single CSV file, unless it is in Unicode or has a stated one.
     """
 
     where: str
@@ -63,6 +64,7 @@ class Table:
     unwanted: list[str] = field(default_factory=list)
     misfits: list[Misfit] = field(default_factory=list)
     fitted_on: str = "training"
+    guessed_charset: str | None = None
 
     def __len__(self) -> int:
         return len(self.frame)

@@ -19,7 +19,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.problems.scoring.label_fit import BALANCED, CANNOT_BALANCE, LabelFit, balanced_loss
@@ -218,7 +218,10 @@ class NumberOutputs(NumberPredictor, _OnePerTarget):
 
     @override
     def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        return LabelFit.of_numbers(problem._scales_targets(data), data, of_server or problem.given_encoding)
+        fit = LabelFit.of_numbers(problem._scales_targets(data), data, of_server or problem.given_encoding)
+        if fit.moments and problem.scale_targets is False:
+            warn_once("problem.scale_targets=false: has no effect, because the initial model has learnt scaled targets")
+        return fit
 
     @override
     def table(self, outputs: Tensor, encoding: Encoding, interface: ModelInterface, mask: Any) -> pd.DataFrame:

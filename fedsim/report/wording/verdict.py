@@ -158,12 +158,10 @@ class _Sentences:
         if not ranking.is_tested:
             return "no difference could be tested"
         whose, verb = ("their", "are ") if ranking.best[1:] else ("its", "")
-        close = [label for label in ranking.tied if label not in ranking.untested]
-        if len(self.others) == 1:
-            close = self.others
-        if close:
+        if close := [label for label in ranking.tied if label not in ranking.untested]:
             return f"{whose} lead over {named_or_counted(close)} is not significant"
-        return f"{verb}not significantly ahead of all others"
+        rivals = "all others" if self.others[1:] else named(self.others[0])
+        return f"{verb}not significantly ahead of {rivals}"
 
     def identical(self) -> Aside:
         """Return the identical methods that the first sentence does not name as such."""

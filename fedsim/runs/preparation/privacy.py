@@ -47,8 +47,8 @@ REMEDIES = {
     "early stopping": "it reads validation examples without noise; leave out patience and target",
     "the teacher's model": "it orders every client's examples; train it on public data, or set local.teacher=global",
     INITIAL_MODEL: (
-        "it is not known to come from private runs with these data and clients, so epsilon holds only if it does not "
-        "depend on them; to count such a run, give the model.safetensors in its directory"
+        "it is not known to come from private runs with these data and clients, so epsilon holds only if neither it "
+        "nor its encoding.json depends on them; to count such a run, give the model.safetensors in its directory"
     ),
     OTHER_NEIGHBOURS: "its epsilon is counted, but holds for other pairs of runs; sample and add noise in the same way",
     CHOICE: "the best model was chosen by validation examples of clients; start from model.safetensors",

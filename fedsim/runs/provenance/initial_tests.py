@@ -77,7 +77,7 @@ def with_checked_tests(sim: Simulation, config: Mapping[str, Any], identity: dic
         return identity
     line = f"initial={initial}: may have been trained on the test rows, because {reason}"
     if sim.evaluation.every:
-        raise ConfigError(f"{line}; if the data are unrelated, copy this file to another folder")
+        raise ConfigError(f"{line}; for unrelated data, copy it and encoding.json to another folder")
     return identity | {TEST_CAVEAT: line}
 
 
@@ -109,7 +109,9 @@ def _of_numbers(sim: Simulation, earlier: Run) -> str:
 
 def _of_test_set(run: Run, earlier: Run, is_drawn: bool) -> str:
     sites, before = (set(map(str, as_list(each.setting("data.hold_out")))) for each in (run, earlier))
-    if _has_same_rows(run, earlier) or (not is_drawn and sites <= before):
+    known = set(earlier.sites.get("natural_client", ()))
+    are_untrained = sites <= before or (bool(known) and known.isdisjoint(sites - before))
+    if _has_same_rows(run, earlier) or (not is_drawn and are_untrained):
         return ""
     return _changed(run, earlier, _OF_THE_TEST_SET) or f"its run had other data; {_TEST_FILE}"
 
