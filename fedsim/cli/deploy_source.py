@@ -105,10 +105,15 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
             "rounds=N"
         )
     config |= {group: composed[group] for group in groups} | {"out": out_path(config["out"])}
-    if config["rounds"] is None and "rounds" not in values and spends_without_limit(config):
+    if "rounds" not in values:
+        _limit_private_rounds(config)
+    return config, choices | {group: names[group] for group in groups}
+
+
+def _limit_private_rounds(config: dict[str, Any]) -> None:
+    if config["rounds"] is None and spends_without_limit(config):
         config["rounds"] = DEFAULT_ROUNDS
         warn_once(f"rounds={DEFAULT_ROUNDS}: ends a private deployment, unless you give rounds or privacy.budget")
-    return config, choices | {group: names[group] for group in groups}
 
 
 def _following(run: Run, values: dict[str, Any]) -> dict[str, Any]:

@@ -62,8 +62,7 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     if encoding is None or "_split" not in vars(problem):  # a subclass has prepared its examples itself
         return DataUse()
     is_scaled = encoding.scaling != "none" and (encoding.scaling != "bytes" or problem.train_x.is_floating_point())
-    is_own = problem.given_encoding is None and encoding.moments == data.encoding.moments
-    is_fitted = is_own and ("scaling" in data.pooled_statistics or encoding.scaling == "bytes")
+    is_fitted = _has_fitted_scaling(problem, encoding, data)
     if is_scaled:
         is_default = is_fitted and encoding.scaling in ("images", "bytes")
     else:
@@ -89,6 +88,11 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes or surprises)
     sentence = f"{HELD_OUT}{', '.join(parts)}."
     return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry, (sentence,) if held_out else ())
+
+
+def _has_fitted_scaling(problem: Any, encoding: Encoding, data: Dataset) -> bool:
+    is_own = problem.given_encoding is None and encoding.moments == data.encoding.moments
+    return is_own and ("scaling" in data.pooled_statistics or encoding.scaling == "bytes")
 
 
 def has_own_model(problem: Any) -> bool:

@@ -22,6 +22,7 @@ from fedsim.data.findings import Findings
 from fedsim.data.folds import Tested
 from fedsim.data.given import FORMS
 from fedsim.data.hashing import content_sha256
+from fedsim.data.holding_out import Ties
 from fedsim.data.images import Embedded
 from fedsim.data.items import Items
 from fedsim.data.loading import as_source, load_for_run
@@ -115,8 +116,9 @@ class LabelledProblem(Problem):
         (data, self._data_sha256), (plain, self._plain_sha256) = loaded
         if isinstance(data.train_x, Items) and not self._takes_items:
             raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
-        self._sites, self._has_copies = Sites.of(data), data.ties is not None and data.ties.are_copies
-        self._has_groups = data.ties is not None and data.ties.groups is not None and not self._has_copies
+        ties = data.ties or Ties()
+        self._sites, self._has_copies = Sites.of(data), ties.are_copies
+        self._has_groups = ties.groups is not None and not ties.are_copies
         self._tested, self._draws_test = data.tested, data.test_is_split_off or data.test_is_drawn
         if data.augment and not self._can_augment:
             raise ConfigError(

@@ -207,4 +207,4 @@ def test_a_column_that_the_public_rows_lack_is_named(tmp_path, caplog):
     PUBLIC.drop(columns="site").assign(chol=np.nan).to_csv(tmp_path / "test.csv", index=False)
     problem = fedsim.Classification(TableFile(str(tmp_path), fill="median"), Logistic(), Iid())
     simulate(problem)
-    assert "chol: not scaled, because the public test rows have only one value or none" in caplog.text
+    assert "column chol is not scaled, because the public test rows have only one value or none" in caplog.text

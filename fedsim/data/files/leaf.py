@@ -101,13 +101,8 @@ class Leaf(ImageSource):
             x = self._read_images([Path(self.images, str(each)) for each in x])
         elif any(isinstance(each, str) for each in x):
             character_labels = [each for each in [*train_y, *test_y] if isinstance(each, str) and len(each) == 1]
-            known = None if encoding is None else encoding.inputs.get("characters")
-            if encoding is None and FIT.get().on_public_rows:
-                known = {" ", *character_labels, *"".join(map(str, x[len(train) :]))}
-            if known is not None and (encoding is None or encoding.fitted_on_test):
-                x = [_with_spaces_for_others(each, known) for each in x]
-            x, characters = self._codes(x, character_labels, known)
-            inputs |= {"characters": characters, "length": x.shape[1]}  # type: ignore[dict-item]
+            x, characters = self._encoded_texts(x, len(train), character_labels, encoding)
+            inputs |= {"characters": characters, "length": x.shape[1]}
             if character_labels:  # a class for each character, so that the labels get the same codes as the texts
                 label_names = characters
         elif self.length is not None:
@@ -129,6 +124,15 @@ class Leaf(ImageSource):
             classes=self.classes,
             encoding=encoding,
         ).described(*notes, **inputs)
+
+    def _encoded_texts(self, texts: list[Any], first_test: int, labels: list[str], encoding: Encoding | None) -> Any:
+        """Return the result of :meth:`_codes`. A private run knows only the characters of labels and test texts."""
+        known = None if encoding is None else encoding.inputs.get("characters")
+        if encoding is None and FIT.get().on_public_rows:
+            known = {" ", *labels, *"".join(map(str, texts[first_test:]))}
+        if known is not None and (encoding is None or encoding.fitted_on_test):
+            texts = [_with_spaces_for_others(each, known) for each in texts]
+        return self._codes(texts, labels, known)
 
     def _read_images(self, paths: list[Path]) -> NDArray[Any]:
         return read_images(paths, self.size)

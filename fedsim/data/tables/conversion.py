@@ -105,8 +105,7 @@ class Conversion:
         findings = self._findings(tables, split, labels, inputs)
         values = _split_values(values, split)
         ranges = self._ranges(train, inputs, values[0])
-        if split.public and given is None and self.scaling in (None, "features"):
-            _warn_of_constants(train, inputs, values[1], split.public_tests)
+        self._warn_of_unscaled(train, inputs, values, split.public_tests)
         for table in tables:
             table.keep(slice(0))
         x, fitted = self._scaled(inputs, values, split.public_tests)
@@ -278,6 +277,19 @@ class Conversion:
         time = None if self.roles.time is None else str(train.find(self.roles.time))
         return {RANGES: ranges_of(inputs.features, values, time)}
 
+    def _warn_of_unscaled(
+        self, table: Table, inputs: TableInputs, values: list[list[NDArray[Any]]], public: list[int]
+    ) -> None:
+        """Warn of the columns with large numbers for which the ``public`` test rows give no scale."""
+        if not public or self.encoding is not None or self.scaling not in (None, "features"):
+            return
+        for feature, train, test in zip(inputs.features, *values, strict=True):
+            if feature.kind == "number" and len(np.unique(test[public])) == 1 and np.abs(train).max() > 1:
+                table.warn(
+                    f"column {shown(feature.name)} is not scaled, because the public test rows have only one value or "
+                    f"none; add test rows with others, or {table.leave_out(feature.name)}"
+                )
+
     def _default_scaling(self, inputs: TableInputs) -> str:
         """Return ``images`` for pixels and for lists of whole numbers, such as tokens, and otherwise ``features``."""
         are_codes = inputs.dtype.kind != "f" and all(each.kind == "list" for each in inputs.features)
@@ -336,16 +348,6 @@ def _on_public_rows(feature: Feature, tables: Sequence[Table], split: Split, rol
         return replace(feature, fill=0.0)
     average = np.nanmedian if roles.fill == "median" else np.nanmean
     return replace(feature, fill=float(average(values.astype(np.float64))))
-
-
-def _warn_of_constants(table: Table, inputs: TableInputs, test: list[NDArray[Any]], public: list[int]) -> None:
-    """Warn of the columns of numbers that a private run cannot scale, given the values of its test rows."""
-    pairs = zip(inputs.features, test, strict=True)
-    if names := [shown(each.name) for each, values in pairs if each.kind == "number" and not np.ptp(values[public])]:
-        table.warn(
-            f"{listed(names)}: not scaled, because the public test rows have only one value or none; if the training "
-            "rows have large values, add such test rows, or leave it out"
-        )
 
 
 def _split_values(values: list[list[NDArray[Any]]], split: Split) -> list[list[NDArray[Any]]]:
