@@ -84,7 +84,8 @@ def test_a_deployment_whose_nodes_are_as_fast_as_predicted_is_the_simulation(tmp
         else:
             assert ours[column].tolist() == theirs[column].tolist(), column
     assert difference(run.model, prediction.model) <= 1e-6
-    assert run.metrics["distance"].tolist() == pytest.approx(prediction.metrics["distance"].tolist(), rel=1e-6)
+    of_rounds = prediction.metrics[~prediction.within_rounds]  # a deployment evaluates once in each round
+    assert run.metrics["distance"].tolist() == pytest.approx(of_rounds["distance"].tolist(), rel=1e-6)
 
 
 def test_the_noise_of_a_deployment_does_not_follow_from_the_seed(tmp_path):

@@ -90,7 +90,8 @@ def test_the_run_equals_a_simulation_of_the_strategy(name: str) -> None:
     run = flower(starting(strategy, 6, evaluate_fn=loss), pulling(), system=devices, costs={"local_steps": 3})
     assert run.model["x"].numpy() == pytest.approx(own.model["x"].numpy(), abs=1e-9)
     columns = ["round", "version", "loss"]
-    assert run.metrics[columns].to_numpy() == pytest.approx(own.metrics[columns].to_numpy(), abs=1e-9)
+    of_rounds = own.metrics.drop_duplicates("round")
+    assert run.metrics[columns].to_numpy() == pytest.approx(of_rounds[columns].to_numpy(), abs=1e-9)
     measuring = run.events[run.events.tag == "measure"]
     assert len(measuring) == (4 if name in ("fedfix", "fedcompass") else 0)
     ours, theirs = (each[(each.outcome != "pending") & (each.tag != "measure")] for each in (run.events, own.events))
