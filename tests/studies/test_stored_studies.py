@@ -60,7 +60,7 @@ def test_a_stopped_study_goes_on_in_its_folders(name: str) -> None:
 
 def test_a_stopped_sweep_goes_on_and_is_not_advised_to_overwrite(capsys: pytest.CaptureFixture[str]) -> None:
     copy("0.13.0", "sweep")
-    words = ["run", "-m", *SWEEP_OF_13.split(), "strategy.buffer_size=2"]
+    words = ["run", "-m", *SWEEP_OF_13.split(), "strategy.buffer_size=2", "eval_every=1"]
     assert main(words) == main([*words, "local.lr=0.3", "--allow-changes"]) == 2
     errors = capsys.readouterr().err
     assert "or --allow-changes" in errors
@@ -75,7 +75,7 @@ def test_a_stopped_sweep_goes_on_and_is_not_advised_to_overwrite(capsys: pytest.
 def test_a_sweep_offers_redo_for_a_run_that_cannot_be_resumed(capsys: pytest.CaptureFixture[str]) -> None:
     before = models(copy("1f05eae", "sweep"))
     words = ["run", "-m", *SWEEP_OF_0.split(), "local.steps=3", "server.momentum=0.5"]
-    assert main([*words, "--allow-changes"]) == 2
+    assert main([*words, "eval_every=1", "--allow-changes"]) == 2
     assert "cannot be resumed by this release of fedsim; to start it again, add --redo" in capsys.readouterr().err
     assert main([*words, "--redo"]) == 0
     assert [run.manifest["fedsim"] for run in fedsim.load("sweep")] == [fedsim.__version__] * 2

@@ -288,7 +288,7 @@ def test_a_new_claim_about_runs_of_the_base_stays_marked_until_they_are_trained(
     claim = {"text": "Better", "method": "Ours", "against": "Variant", "by": "late"}
     compare(STUDY | {"methods": STUDY["methods"] | VARIANT, "claims": claim}, COSTLY)
     assert marks(compare(ON_BASE, out="inherited").report) == [[]]
-    methods = {"A": {"local.steps": 2}, "B": {"local.steps": 3}}
+    methods = {"A": {"local.steps": 2, "strategy.name": "ours"}, "B": {"local.steps": 3, "strategy.name": "ours"}}
     study = ON_BASE | {"methods": methods, "claims": [claim | {"method": "A"}, claim | {"method": "A", "against": "B"}]}
     assert marks(compare(study | {"budget": {"rounds": 5}}, out="longer").report) == [[AFTER_BASE], []]
     for _ in range(2):
