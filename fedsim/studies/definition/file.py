@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import prod
 from typing import Any
@@ -94,10 +94,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         budget=sections.read_shared_budget(budget, vary, scenarios),
         methods=methods,
         seeds=seeds,
-        tuning_seeds=sections.read_seeds("tuning.seeds", tuning.get("seeds", [default_tuning_seed(seeds)])),
-        has_default_seed="seeds" not in tuning,
-        by=check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
-        has_default_tuning="by" not in tuning and tuning.get("metric") is None,
+        **_tuning_fields(tuning, seeds),
         targets=sections.read_targets(content.get("target")),
         metric=_metric(content.get("metric")),
         better=None if content.get("better") is None else check_choice("better", content["better"], DIRECTIONS),
@@ -106,13 +103,11 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         vary=vary,
         chosen=content["chosen"],
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
-        tuning_metric=_metric(tuning.get("metric")),
         rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
         title=sections.read_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
         extend=sections.read_extend(tuning.get("extend", 0), () if extends_as_base else methods),
-        prune=check_bool("tuning.prune", tuning.get("prune", False)),
         baseline=sections.read_baseline(content.get("baseline"), methods),
     )
     if not states_criterion:
@@ -122,6 +117,18 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
     if "tuned" in content and not study.chosen:
         return replace(study, chosen=content["tuned"].for_cases_of(study))
     return study
+
+
+def _tuning_fields(tuning: Mapping[str, Any], seeds: Sequence[int]) -> dict[str, Any]:
+    """Return the fields of a study that follow from its key ``tuning`` and its final seeds."""
+    return {
+        "tuning_seeds": sections.read_seeds("tuning.seeds", tuning.get("seeds", [default_tuning_seed(seeds)])),
+        "has_default_seed": "seeds" not in tuning,
+        "by": check_choice("tuning.by", tuning.get("by", "final"), CRITERIA),
+        "has_default_tuning": "by" not in tuning and tuning.get("metric") is None,
+        "tuning_metric": _metric(tuning.get("metric")),
+        "prune": check_bool("tuning.prune", tuning.get("prune", False)),
+    }
 
 
 def _unstated_criterion(study: Study) -> str:
