@@ -137,14 +137,9 @@ def test_the_automatic_rate_and_its_mean_survive_a_resume(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("rate", "size", "hints"), [(0.3, 1, 1), (0.3, 2, 0), (0.2, 1, 0), ("auto", 1, 0)])
-def test_the_hint_comes_once_with_the_first_step(rate: Any, size: int, hints: int, caplog: Any) -> None:
-    seen = {}
-
-    def count(sim: Any) -> None:
-        seen[sim.version] = caplog.text.count("try strategy.server_lr=auto")
-
-    run(AfaCd(server_lr=rate, buffer_size=size), observer=count)
-    assert {number for version, number in seen.items() if version} == {hints}
+def test_only_the_default_rate_with_stale_updates_gets_a_hint(rate: Any, size: int, hints: int) -> None:
+    done = run(AfaCd(server_lr=rate, buffer_size=size))
+    assert done.summary.get("hint", "").count("strategy.server_lr=auto") == hints
 
 
 def test_the_command_line_does_not_repeat_the_hint(tmp_path: Path, capsys: Any, caplog: Any) -> None:
