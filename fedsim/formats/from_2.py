@@ -19,8 +19,6 @@ from fedsim.formats.renamed import with_todays_names
 
 Values = dict[str, Any]
 
-_REGRESSION = "fedsim.problems.classification.Regression"
-
 OLD_DEFAULTS: list[tuple[str, str, Any]] = [
     # A changed default is one line: the stored name of the class, or "" for the top level; the setting; its old value.
     ("", "rounds", 100),
@@ -34,7 +32,7 @@ OLD_DEFAULTS: list[tuple[str, str, Any]] = [
     *((f"fedsim.devices.traces.Trace{kind}", "match", False)
       for kind in ("Compute", "Network", "Availability", "Bernoulli")),
     ("fedsim.data.files.TableFile", "scaling", "images"),
-    (_REGRESSION, "scale_targets", False),
+    ("fedsim.problems.classification.Regression", "scale_targets", False),
 ]  # fmt: skip
 """The values that runs get for the settings that they lack. Any other missing setting has today's default."""
 
@@ -61,9 +59,6 @@ def from_2(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[Valu
         entries["settings"] = settings_from_2(entries["settings"])
         for section in _sections(section_in(entries, "about_settings").get("called")):
             _add_old_defaults(section)
-        implied = section_in(section_in(section_in(entries, "about_settings"), "implied"), "problem")
-        if "scale_targets" in implied:
-            implied["scale_targets"] = None
     _add_entries(settings, entries)
     valid = {*hashes_of_2(config), config_sha256(config), config_sha256(settings)}
     if any(str(manifest.get(key)) in valid for key in ("config_sha256", NEXT_CONFIG)):
@@ -88,8 +83,6 @@ def _add_old_defaults(section: Values) -> None:
     for owner, name, value in OLD_DEFAULTS:
         if section.get("_target_", "") == owner:
             section.setdefault(name, with_todays_names(value))
-    if section.get("scale_targets") is False and section.get("_target_") != _REGRESSION:
-        section["scale_targets"] = None  # today's default has the same effect in other problems
 
 
 def _sections(value: Any) -> Iterator[Values]:

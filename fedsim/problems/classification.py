@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+import functools
+import inspect
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from fedsim.problems.scoring.output_kinds import OUTPUT_KINDS
 from fedsim.problems.supervised import Supervised
@@ -18,6 +21,18 @@ class _KindsOf:
         return tuple(name for name, kind in OUTPUT_KINDS.items() if kind.problem in (self._problem, "both"))
 
 
+def _with_defaults(constructor: Callable[..., None], **defaults: Any) -> Callable[..., None]:
+    """Return a constructor with other defaults. Unlike ``**more``, it keeps the signature that settings follow from."""
+    changed = functools.partial(constructor, **defaults)
+
+    @functools.wraps(constructor)
+    def construct(*args: Any, **kwargs: Any) -> None:
+        changed(*args, **kwargs)
+
+    vars(construct)["__signature__"] = inspect.signature(changed)
+    return construct
+
+
 class Classification(Supervised):
     """Classification of examples by a torch module."""
 
@@ -28,3 +43,6 @@ class Regression(Supervised):
     """Prediction of numbers, or of survival, by a torch module."""
 
     allowed_targets = _KindsOf("regression")
+
+    if not TYPE_CHECKING:
+        __init__ = _with_defaults(Supervised.__init__, scale_targets=None)

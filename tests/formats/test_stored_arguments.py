@@ -2,7 +2,9 @@
 
 import json
 from pathlib import Path
+from unittest import mock
 
+import numpy as np
 import pytest
 from support.stored_runs import stop
 
@@ -41,3 +43,26 @@ def test_an_open_argument_takes_the_stored_value(stored, tmp_path):
     assert resumed.metrics.equals(expected.metrics)
     assert not resumed.metrics.equals(simulate().metrics)
     assert resumed.settings == expected.settings
+
+
+class Amounts(fedsim.Regression):
+    _default = None
+
+    def __init__(self):
+        x = np.arange(40.0).reshape(20, 2) / 40
+        super().__init__((x, x.sum(axis=1)), Mlp(3), Iid(), scale_targets=self._default)
+
+
+def test_so_does_an_argument_that_a_subclass_leaves_to_its_base_class(tmp_path):
+    def regress(**more):
+        return fedsim.simulate(FedBuff(), Amounts(), stop=fedsim.Stop(rounds=6), clients=2, cohort=2, **more)
+
+    with mock.patch.object(Amounts, "_default", True):
+        expected = regress()
+        with pytest.raises(KeyboardInterrupt):
+            regress(out=tmp_path, observer=stop)
+    identity = Path(tmp_path, "checkpoint/identity.json")
+    identity.write_text(json.dumps(json.loads(identity.read_text()) | {"fedsim": "0.13.0"}))
+    resumed = regress(out=tmp_path, resume=True, allow_changes=True)
+    assert resumed.metrics.equals(expected.metrics)
+    assert not resumed.metrics.equals(regress().metrics)

@@ -37,6 +37,10 @@ def with_stored_arguments(setup: Setup) -> Setup:
                 given = {key: each for key, each in settings_of(part).items() if not is_limit(f"{name}.{key}")}
                 if values := _stored_values(given, stored[name]):
                     _set_arguments(setup, name, part, values)
+    if not is_fedsim(type(setup.problem).__module__):  # a subclass has left arguments of its base class open
+        inherited = {key: getattr(setup.problem, key, ...) for key in Calls.of(setup.problem).ours}
+        open_ones = {key: None for key, each in inherited.items() if each is None}
+        vars(setup.problem).update(_stored_values(open_ones, record_of(manifest).settings.get("problem", {})))
     given = {key: getattr(setup, key) for key in RUN_SETTINGS if key != "initial"}
     return replace(setup, **_stored_values(given, stored))
 
