@@ -435,7 +435,7 @@ def test_unfinished_runs_and_runs_without_evaluations_are_shown_and_in_no_mean(
         "eval_every=auto, seed 0 (unfinished)": ("1", True),
     }
     finals = [pd.read_parquet(tmp_path / f"run{seed}/metrics.parquet")["distance"].iloc[-1] for seed in (0, 1)]
-    assert float(rows["eval_every=1"]["final"]) == pytest.approx(np.mean(finals), rel=1e-12)
+    assert float(rows["eval_every=auto"]["final"]) == pytest.approx(np.mean(finals), rel=1e-12)
 
     assert main(["report", str(never.path), "--format", "markdown"]) == 0
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| fedavg")]
