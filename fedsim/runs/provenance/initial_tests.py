@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from fedsim.core.arguments import settings_of
@@ -22,7 +21,7 @@ from fedsim.runs.provenance.identity import base_sha256
 from fedsim.runs.provenance.initial_privacy import UNREADABLE
 from fedsim.runs.provenance.traits import LABELS
 from fedsim.runs.results import Run
-from fedsim.runs.trained.saved_encoding import _run_of
+from fedsim.runs.trained.saved_encoding import _run_of, has_started
 from fedsim.simulation.engine import Simulation
 
 _OTHER_ROWS = "its run held out other rows; to test on those, set"
@@ -35,7 +34,7 @@ _OF_THE_CLIENTS = ("clients", "data.client", "data.group", "data.time", *(f"prob
 def split_to_keep(problem: Supervised, clients: int, seed: int, initial: Any, resumed: Any) -> GivenSplit | None:
     """Return the split of the run of ``initial`` if only its seed differs; in a resume, the one taken at the start."""
     try:
-        if initial is not None and isinstance(resumed, Path) and (resumed / "config.yaml").exists():
+        if initial is not None and has_started(resumed):
             return GivenSplit(int(load(resumed).manifest[SPLIT_SEED]))
         if (folder := _run_of(initial)) is None or getattr(problem.partition, "seed", None) is not None:
             return None
