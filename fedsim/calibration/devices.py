@@ -23,6 +23,10 @@ FEWEST_TASKS = 2
 SMALLEST_TRANSFER, SHORTEST_TRANSFER = 50_000, 0.5
 """The time of a real transfer with fewer bytes or seconds is mostly that of Flower's requests, not of the link."""
 
+OUTAGE_FACTOR, OUTAGE_SECONDS = 4, 2.0
+"""A real task has met an outage if its fixed time exceeds its client's median both by this factor and these seconds.
+A run cannot record all outages: a short one only delays a message."""
+
 SERVER_KEYS = {"down": "server_out", "up": "server_in"}
 """The setting of ``network`` for the server's link in each direction."""
 
@@ -44,6 +48,8 @@ class Calibration:
     """Mbit/s of the server's link for ``down`` and ``up``; None if no limit is measured."""
     jitter: float = 0.0
     """Standard deviation of the factor by which a task's time without transfers differs from its expected value."""
+    step_jitter: float | None = None
+    """The same for the steps, so that ``jitter`` is that of the fixed time; None if the two are not timed apart."""
     notes: list[str] = field(default_factory=list)
     """Sentences about what could not be measured."""
     steps: pd.DataFrame = field(default_factory=pd.DataFrame)
@@ -144,32 +150,57 @@ def _fit_link(result: Calibration, way: str, is_real: bool) -> None:
         )
 
 
+def _usual_tasks(result: Calibration, run: Run, done: pd.DataFrame) -> pd.DataFrame:
+    """Return those finished tasks that did not wait for a node, with their seconds without transfers as ``busy``."""
+    busy = done["total"]
+    for way in SERVER_KEYS:
+        busy = busy - done[f"{way}_seconds"].where(done["client"].map(result.devices[way]).notna(), 0)
+    done = done.assign(busy=busy, was_free=True)
+    if run.clock == "wall":
+        # A real node goes on with a task that the server has given up, and the next task waits for it.
+        done["was_free"] = result.tasks["total"].notna().groupby(result.tasks["client"]).shift(fill_value=True)
+    for column in ("is_timed", "was_free"):
+        done = done[done[column] | ~done.groupby("client")[column].transform("any")]
+    if run.clock != "wall":
+        return done
+    fixed = done["busy"] - done["train_seconds"]
+    median = fixed.groupby(done["client"]).transform("quantile", 0.5, "lower")
+    has_waited = (fixed > OUTAGE_FACTOR * median) & (fixed > median + OUTAGE_SECONDS)
+    if has_waited.any():
+        clients = named_clients(sorted(set(done["client"][has_waited])))
+        result.notes.append(f"outages of {clients}: {has_waited.sum()} of the tasks took far longer, and are left out")
+    return done[~has_waited]
+
+
+def _relative_deviation(seconds: pd.Series, expected: pd.Series, client: pd.Series) -> float:
+    """Return the standard deviation of ``seconds - expected`` within clients, as a share of the expected seconds."""
+    errors = (seconds - expected) - (seconds - expected).groupby(client).transform("mean")
+    variance = errors.pow(2).sum() / max(len(errors) - client.nunique(), 1)
+    return float(np.sqrt(variance / max(expected.pow(2).mean(), SHORTEST**2)))
+
+
 def _fit_compute(result: Calibration, run: Run, done: pd.DataFrame) -> None:
-    """Store the times per step, the fixed times and the jitter, given the tasks that have finished."""
-    devices, inseparable, factors = result.devices, [], []
+    """Store the times per step, the fixed times and their jitter, given the tasks that have finished."""
+    devices, inseparable, fits = result.devices, [], {}
     times_steps = run.clock == "wall" and not is_dropin(run)  # the nodes time their steps alone
-    # A real node goes on with a task that the server has given up, and the next task waits for it.
-    was_free = result.tasks["total"].notna().groupby(result.tasks["client"]).shift(fill_value=True)
-    done = done.assign(was_free=was_free | (run.clock != "wall"))
-    fits = {}
+    done = _usual_tasks(result, run, done)
     for client, own in done.groupby("client"):
-        for column in ("is_timed", "was_free"):
-            own = own[own[column]] if own[column].any() else own
-        steps, training, busy = own["gradients"], own["train_seconds"], own["total"]
-        for way in SERVER_KEYS:
-            if devices[way].notna().loc[client]:
-                busy = busy - own[f"{way}_seconds"]
+        steps, training = own["gradients"], own["train_seconds"]
         per_step = training.sum() / steps.sum() if steps.any() else 0.0
         slope = np.polyfit(steps, training, 1)[0] if steps.max() >= 1.25 * steps.min() + 0.5 else 0.0
         if slope > 0:
             per_step = min(slope, per_step)
         elif not times_steps:
             inseparable.append(client)
-        startup = max(0.0, round((busy - per_step * steps).mean(), 9))
-        fits[client] = max(per_step, SHORTEST), startup
-        factors += (busy / (startup + per_step * steps)).tolist()
+        fits[client] = max(per_step, SHORTEST), max(0.0, round((own["busy"] - per_step * steps).mean(), 9))
     devices[["seconds_per_step", "startup"]] = pd.DataFrame.from_dict(fits, orient="index")
-    result.jitter = float(np.sqrt(np.nansum(np.square(np.array(factors) - 1)) / max(len(factors) - len(fits), 1)))
+    clients = done["client"]
+    startup, of_steps = clients.map(devices["startup"]), clients.map(devices["seconds_per_step"]) * done["gradients"]
+    of_startup = _relative_deviation(done["busy"] - done["train_seconds"], startup, clients)
+    if times_steps and startup.all() and round(of_startup, 3):
+        result.jitter, result.step_jitter = of_startup, _relative_deviation(done["train_seconds"], of_steps, clients)
+    else:
+        result.jitter = _relative_deviation(done["busy"], startup + of_steps, clients)
     if inseparable:
         result.notes.append(
             f"seconds_per_step of {named_clients(inseparable)}: includes fixed time, so it only holds for the same "

@@ -12,6 +12,7 @@ from omegaconf import OmegaConf
 
 from fedsim.calibration.devices import SERVER_KEYS, Calibration
 from fedsim.configuration.choices import CONFIG_FOLDER, default_name, load_choice
+from fedsim.optimizers.base import SGD_RATE
 from fedsim.runs import Run, preset_values
 from fedsim.runs.trust import foreign_code
 
@@ -61,6 +62,8 @@ def experiment_settings(run: Run, calibration: Calibration, table: Path) -> tupl
         settings.setdefault("partition.seed", settings.get("seed", 0))
     settings |= {"compute": "trace", "compute.path": str(table), "compute.match": "position"}
     settings["compute.jitter"] = round(calibration.jitter, 3)
+    if calibration.step_jitter is not None:
+        settings["compute.step_jitter_ratio"] = round(calibration.step_jitter / calibration.jitter, 3)
     settings["network"] = "none"
     if _has_bandwidths(calibration):
         settings |= {"network": "trace", "network.path": str(table), "network.match": "position"}
@@ -91,6 +94,12 @@ def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[
         skipped=[*(unused if isinstance(unused, list) else ()), *preset_values(choices)],
         of_method=[group for group in _OF_METHODS if choices.get(group) not in (None, default_name(group))],
     )
+    if (
+        choices.get("optimizer") == "sgd"
+        and choices.get("model") != "huggingface"
+        and run.setting("local.lr") == SGD_RATE
+    ):
+        workload.skipped.append("local.lr")  # so that other methods keep their own
     for group in (*_GROUPS, "local"):
         section = run.config.get(group)
         if group not in workload.skipped and isinstance(section, dict):

@@ -87,11 +87,14 @@ def _describe(calibration: Calibration, replayed: pd.DataFrame) -> list[str]:
     in_steps = (replayed["gradients"] * replayed["client"].map(devices["seconds_per_step"])).sum() / real.sum()
     terms = calibration.steps.mean(numeric_only=True)
     added = [f"{term} {1000 * terms[name]:.2g}" for term, name in TERMS.items() if name in terms]
+    jitter = f"tasks: {calibration.jitter:.1%}"
+    if calibration.step_jitter is not None:
+        jitter = f"startup: {calibration.jitter:.1%}, of steps: {calibration.step_jitter:.1%}"
     return [
         *text.splitlines(),
         f"Steps take {in_steps:.1%} of the tasks' time; the rest is startup and transfers.",
         *([f"Local rules add to a step of plain SGD, in ms: {', '.join(added)}."] if added else []),
-        f"The server's link: {', '.join(server) or 'no limit measured'}. Jitter of tasks: {calibration.jitter:.1%}.",
+        f"The server's link: {', '.join(server) or 'no limit measured'}. Jitter of {jitter}.",
         f"Replay: {len(replayed):,} updates in {replay_end:.4g} s instead of {end:.4g} s "
         f"({replay_end / end - 1:+.1%}). A task is off by {(again - real).abs().sum() / real.sum():.1%} on average.",
     ]

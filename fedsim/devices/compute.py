@@ -2,7 +2,7 @@
 
 The duration of a task is ``(startup + seconds_per_step[client] * steps) * jitter_factor``. A step is one mini-batch
 gradient step. The seconds per step of each client are drawn once per run. The jitter factor is drawn for each task,
-with mean 1.
+with mean 1. With ``step_jitter_ratio``, the two terms have a factor each.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ class Compute(Overridable, Recorded, ABC):
             ``1 - jitter + jitter * Exp(1)`` and needs ``jitter <= 1``; or ``normal``, which needs ``jitter <= 0.3``.
             Normal factors are drawn again until they are positive, which raises their mean by less than 0.05 %.
         startup: seconds that each task takes besides its steps, for example to load the model and the data.
+        step_jitter_ratio: gives the steps a factor of their own, with the standard deviation ``jitter`` times this
+            ratio; with 0, only ``startup`` varies. None for one factor for the whole task.
         server_update: seconds that the server itself needs for each update that arrives.
         server_step: seconds that the server itself needs for each of its steps.
         server_gflops: speed of the server in 10^9 FLOP/s for its work on ``problem.server_examples``; None takes no
@@ -54,6 +56,7 @@ class Compute(Overridable, Recorded, ABC):
     seconds_per_step: NDArray[np.float64]
     """Mean seconds of one local step, ``[clients]``; set by :meth:`prepare`."""
 
+    step_jitter_ratio: float | None = None
     server_update = 0.0
     server_step = 0.0
     server_gflops: float | None = None
@@ -72,13 +75,17 @@ class Compute(Overridable, Recorded, ABC):
         jitter_law: str = "lognormal",
         *,
         startup: float = 0.0,
+        step_jitter_ratio: float | None = None,
         server_update: float = 0.0,
         server_step: float = 0.0,
         server_gflops: float | None = None,
         slow_classes: list[int] | None = None,
     ) -> None:
         self.jitter_law = check_choice("jitter_law", jitter_law, MAXIMUM_JITTER)
-        self.jitter = check_number("jitter", jitter, minimum=0, maximum=MAXIMUM_JITTER[self.jitter_law])
+        largest = MAXIMUM_JITTER[self.jitter_law]
+        self.jitter = check_number("jitter", jitter, minimum=0, maximum=largest)
+        most = largest / self.jitter if self.jitter else math.inf
+        self.step_jitter_ratio = check_optional_number("step_jitter_ratio", step_jitter_ratio, minimum=0, maximum=most)
         self.startup = self._startup = check_seconds("startup", startup, minimum=0)
         self.server_update = check_seconds("server_update", server_update, minimum=0)
         self.server_step = check_seconds("server_step", server_step, minimum=0)
@@ -114,6 +121,7 @@ class Compute(Overridable, Recorded, ABC):
 
     @override
     def unused_settings(self) -> dict[str, str]:
+        # Not the ratio, so that compute.jitter=0 gives the mean times of a calibration.
         return {} if self.jitter else {"compute.jitter_law": "with compute.jitter=0"}
 
     def durations(self, clients: Ids, steps: int | NDArray[np.int64], nth: NDArray[np.int64]) -> Nanoseconds:
@@ -125,10 +133,7 @@ class Compute(Overridable, Recorded, ABC):
                 A step of a narrower model counts as its share of the FLOPs.
             nth: number of tasks that each client had before, ``[k]``.
         """
-        seconds = self._startup_of(clients) + self.seconds_per_step[clients] * steps
-        if self.jitter > 0:
-            seconds = seconds * self._jitter_factors(self._randomness("compute.jitter", clients, nth))
-        return nanoseconds(seconds)
+        return self._with_jitter(self._startup_of(clients), self.seconds_per_step[clients] * steps, clients, nth)
 
     def expected(self, clients: Ids, steps: int | NDArray[np.int64]) -> Nanoseconds:
         """Return the mean duration of ``steps`` local steps, without jitter, in ns, ``[k]``."""
@@ -177,14 +182,28 @@ class Compute(Overridable, Recorded, ABC):
     def _startup_of(self, clients: Ids) -> float | NDArray[np.float64]:
         return self._startup[clients] if isinstance(self._startup, np.ndarray) else self._startup
 
-    def _jitter_factors(self, draw: Draw) -> NDArray[np.float64]:
-        """Return a jitter factor for each task, given the random numbers of the tasks."""
+    def _with_jitter(
+        self, startup: Any, of_steps: Any, clients: Ids, nth: NDArray[np.int64], slowdown: Any = 1.0
+    ) -> Nanoseconds:
+        """Return the durations of tasks, given their mean seconds of startup and of steps, and a factor for both."""
+        factors = self._jitter_factors(self.jitter, "compute.jitter", clients, nth)
+        seconds: NDArray[np.float64] = (startup + of_steps) * slowdown * factors
+        if (ratio := self.step_jitter_ratio) is not None:
+            step_factors = self._jitter_factors(self.jitter * ratio, "compute.step_jitter", clients, nth)
+            seconds = (startup * factors + of_steps * step_factors) * slowdown
+        return nanoseconds(seconds)
+
+    def _jitter_factors(self, jitter: float, key: str, clients: Ids, nth: NDArray[np.int64]) -> Any:
+        """Return a factor with the mean 1 and the standard deviation ``jitter`` for a task of each client."""
+        if not jitter:
+            return 1.0
+        draw = self._randomness(key, clients, nth)
         if self.jitter_law == "exponential":
-            return 1.0 - self.jitter + self.jitter * draw.exponential()
+            return 1.0 - jitter + jitter * draw.exponential()
         if self.jitter_law == "normal":
-            return draw.positive_normal(self.jitter)
+            return draw.positive_normal(jitter)
         # The logarithm of the factor is normal. This variance gives the factor the standard deviation `jitter`.
-        variance = math.log1p(self.jitter**2)
+        variance = math.log1p(jitter**2)
         return np.exp(math.sqrt(variance) * draw.normal() - variance / 2)
 
 
@@ -387,10 +406,7 @@ class BurstyCompute(Compute):
     @override
     def durations(self, clients: Ids, steps: int | NDArray[np.int64], nth: NDArray[np.int64]) -> Nanoseconds:
         slowdown = np.where(self.is_slow(clients, nth), self.factor, 1.0)
-        seconds = (self.startup + self.seconds_per_step[clients] * steps) * slowdown
-        if self.jitter > 0:
-            seconds = seconds * self._jitter_factors(self._randomness("compute.jitter", clients, nth))
-        return nanoseconds(seconds)
+        return self._with_jitter(self.startup, self.seconds_per_step[clients] * steps, clients, nth, slowdown)
 
     @override
     def expected(self, clients: Ids, steps: int | NDArray[np.int64]) -> Nanoseconds:

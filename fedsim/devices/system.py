@@ -113,7 +113,7 @@ class System:
         self._check_pace()
         overridden = (
             self.network.redefines(Network, "down", "up")
-            or self.compute.redefines(Compute, "durations", "_jitter_factors")
+            or self.compute.redefines(Compute, "durations")
             or self.faults.redefines(Faults, "dropouts")
         )
         self.maximum_one_by_one = MAXIMUM_ONE_BY_ONE

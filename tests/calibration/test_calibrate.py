@@ -15,8 +15,10 @@ from support.grids import deployed, grid_of, killed
 
 import fedsim
 from fedsim.calibration.devices import calibrate
+from fedsim.calibration.experiment import experiment_settings
 from fedsim.calibration.replay import replay
 from fedsim.cli.main import main
+from fedsim.configuration.compose import compose_run
 from fedsim.devices.step_terms import TERMS
 from fedsim.devices.traces import TraceCompute, TraceNetwork
 from fedsim.flower import as_strategy
@@ -188,3 +190,41 @@ def test_what_cannot_be_calibrated_gets_one_line(tmp_path, capsys) -> None:
         (line,) = capsys.readouterr().err.splitlines()
         assert reason in line
     assert not list(tmp_path.rglob("experiment.yaml"))
+
+
+def with_times(run, steps, fixed):
+    """Give the tasks of a deployment these seconds for their steps and for the rest."""
+    events = run.events
+    events["started"], events["computed"] = events["dispatched"], events["dispatched"] + steps
+    events["upload_started"], events["arrived"] = events["computed"], events["computed"] + fixed
+    events["down_seconds"], events["train_seconds"], events["up_seconds"] = 0.0, steps, fixed
+    return run
+
+
+def test_the_jitter_of_the_fixed_time_is_not_charged_to_a_stragglers_steps(tmp_path, capsys) -> None:
+    real = deployed(grid_of(tmp_path, "rounds=60", "local.steps=4", speeds=(0.25, 0.5, 1.0)))
+    random, count = np.random.default_rng(0), len(real.events)
+    steps = np.array([0.2, 0.4, 8.0])[real.events["client"]] * random.normal(1, 0.02, count)
+    found = calibrate(with_times(real, steps, random.normal(1, 0.25, count)))
+    assert found.step_jitter == pytest.approx(0.02, rel=4 / np.sqrt(2 * 60))  # the straggler's 60 tasks decide
+    assert found.jitter == pytest.approx(0.25, rel=4 / np.sqrt(2 * count))
+    settings, _ = experiment_settings(real, found, tmp_path / "devices.csv")
+    assert settings["compute.jitter"] * settings["compute.step_jitter_ratio"] == pytest.approx(found.step_jitter, 0.02)
+
+
+@pytest.mark.parametrize("rounds", [2, 8])
+def test_an_outage_is_no_startup(rounds, tmp_path) -> None:
+    real = deployed(grid_of(tmp_path, f"rounds={rounds}", "local.steps=4", speeds=(0.25, 0.5, 1.0)))
+    fixed = np.full(len(real.events), 0.5)
+    fixed[[3, 5]] = 40, 6
+    found = calibrate(with_times(real, 2.0, fixed))
+    np.testing.assert_allclose(found.devices["startup"], 0.5)
+    assert found.jitter < 1e-6
+    assert any(note.startswith("outages of clients 0 and 2: 2 of the tasks") for note in found.notes)
+
+
+@pytest.mark.parametrize(("given", "fedamd"), [((), 0.01), (("optimizer=adam", "local.lr=0.1"), 0.1)])
+def test_the_experiment_has_only_a_rate_that_was_chosen(given, fedamd, tmp_path, capsys) -> None:
+    deployed(grid_of(tmp_path, "rounds=2", *given))
+    experiment = printed_command(capsys, "out")[1]
+    assert compose_run([experiment, "strategy=fedamd"], tmp_path)[0]["local"]["lr"] == fedamd

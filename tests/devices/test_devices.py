@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
+from functools import partial
 from statistics import NormalDist
 
 import numpy as np
@@ -58,6 +59,14 @@ def test_jitter_has_mean_one_and_its_deviation(law, jitter):
     model = prepared(compute.ConstantCompute(mean=1.0, jitter=jitter, jitter_law=law), clients=10)
     factors = model.durations(np.zeros(MANY, dtype=np.int64), 1, np.arange(MANY)) / NS
     assert has_moments(factors, 1.0, jitter**2)
+
+
+@pytest.mark.parametrize("kind", [compute.ConstantCompute, partial(compute.BurstyCompute, slow_share=0)])
+@pytest.mark.parametrize(("ratio", "variance"), [(0, 0.6**2), (0.5, 0.6**2 + 1.2**2), (None, 3.0**2)])
+def test_the_fixed_time_has_a_jitter_of_its_own(kind, ratio, variance):
+    model = prepared(kind(mean=1.0, startup=2.0, jitter=0.3, step_jitter_ratio=ratio), clients=1)
+    seconds = model.durations(np.zeros(20_000, dtype=np.int64), 8, np.arange(20_000)) / 1e9
+    assert has_moments(seconds, 10.0, variance)
 
 
 def test_the_widest_normal_jitter_keeps_its_mean_as_it_says():
