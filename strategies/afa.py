@@ -10,8 +10,8 @@ Server      AFA-CD  after every m updates:  x <- x - eta sum_{i in M} w_i G_i, M
                     w_i = 1 / m or n_i / sum_{j in M} n_j
             AFA-CS  stores the latest G_j of every client, 0 at first;  after every m updates:
                     x <- x - eta sum_j p_j G_j, the sum over all clients
-            G_i has eta_l divided out, so a schedule of eta_l does not scale these steps. ``schedule_server_lr``
-            multiplies each step by the schedule's factor for the round to which its last update belongs.
+            G_i has eta_l divided out, so each step is multiplied by the factor that a schedule of eta_l has in the
+            round of its last update, unless ``schedule_server_lr`` is false.
 State       none on clients. AFA-CD: (m + 1) d on the server (x, the last m updates); AFA-CS: also all G_j and their sum
 Traffic     1 d down, 1 d up per update
 Defaults    uniform weights, K uniform from 1 to 20 in every task, no pause between tasks; m is the cohort. eta is a
@@ -19,7 +19,7 @@ Defaults    uniform weights, K uniform from 1 to 20 in every task, no pause betw
             N / m versions old and are not discounted, so eta must fall as N grows. In the paper's theory for T server
             steps, eta_l is proportional to 1 / sqrt(T), and eta to sqrt(m K / T) for AFA-CD, to sqrt(N K / T) for
             AFA-CS.
-Auto        ``server_lr=auto``, the default of ``strategy=anarchic``, is our rule and not the paper's. In each step
+Auto        The default, ``server_lr=auto``, is our rule and not the paper's. In each step
             eta = min(0.3, c m / A), with A tasks in flight, c = 1 for AFA-CD and c = 0.5 for AFA-CS. These constants
             suit the default problem, where eta_l K is about 1; with much less local work, eta may be too large.
 Departures  No others are known, there is no public code. The paper assumes for AFA-CS that every client has sent an
@@ -29,7 +29,6 @@ Departures  No others are known, there is no public code. The paper assumes for 
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 
 import numpy as np
@@ -57,7 +56,6 @@ from fedsim import (
     widened,
 )
 
-SERVER_LR = 0.3
 MAX_AUTO_LR = 0.3
 
 
@@ -76,7 +74,6 @@ class AfaCd(Strategy):
         schedule_server_lr: True to apply the schedule of the local learning rate to the server's rate, too.
     """
 
-    schedule_server_lr = False
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
     good_rate_times_staleness = 1.0  # c; measured with 50 and 100 clients on the default problem
     tasks_counted, tasks_counted_at = 0, -1.0  # A, and the time at which it was counted
@@ -85,13 +82,13 @@ class AfaCd(Strategy):
     def __init__(
         self,
         local: LocalSGD | None = None,
-        server_lr: float | str = SERVER_LR,
+        server_lr: float | str = "auto",
         buffer_size: int | None = None,
         max_steps: int = 20,
         pause: float = 0.0,
         server: PlainStep | None = None,
         weighting: str = "uniform",
-        schedule_server_lr: bool = False,
+        schedule_server_lr: bool = True,
     ) -> None:
         super().__init__((local if local is not None else LocalSGD()).replace(uploads="gradient"), server)
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
@@ -103,8 +100,7 @@ class AfaCd(Strategy):
         self.buffer_size = check_optional_int("buffer_size", buffer_size, minimum=1)
         self.max_steps = check_int("max_steps", max_steps, minimum=1, maximum=10**9)
         self.pause = check_number("pause", pause, minimum=0, maximum=1e9)
-        if check_bool("schedule_server_lr", schedule_server_lr):
-            self.schedule_server_lr = True
+        self.schedule_server_lr = check_bool("schedule_server_lr", schedule_server_lr)
         self.arrived: list[Reply] = []
         """Updates since the last server step."""
 
@@ -200,17 +196,11 @@ class AfaCd(Strategy):
 
     @override
     def hint_after_run(self, fed: Federation) -> str | None:
-        """Return advice if updates were too stale for the default eta, or if there is a better budget."""
-        staleness = round(max(self.tasks_counted, fed.in_flight) / (self.buffer_size or fed.cohort))
-        reasons, changes = [], []
-        is_default = self.server_lr == SERVER_LR and "server_lr" in inspect.signature(type(self)).parameters
-        if staleness >= 5 and is_default and type(self.server) is PlainStep:
-            reasons.append(f"updates are about {staleness} versions old, too old for the default server learning rate")
-            changes.append("strategy.server_lr=auto")
+        """Return advice if there is a better budget."""
         if budget := suggested_time_limit(fed):
-            reasons.append(f"{fed.updates} updates took only {fed.now:.2g} virtual seconds")
-            changes.append(budget)
-        return f"all clients train at once, so {', and '.join(reasons)}; try {' '.join(changes)}" if changes else None
+            took = f"{fed.updates} updates took only {fed.now:.2g} virtual seconds"
+            return f"all clients train at once, so {took}; try {budget}"
+        return None
 
 
 class AfaCs(AfaCd):

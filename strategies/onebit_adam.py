@@ -9,12 +9,13 @@ Client i    after the warm-up: u_i = b1 m + (1 - b1) g_i + e_i;  sends C(u_i);  
 Server      after the warm-up: u = 1/n sum_i C(u_i) + e;  m <- C(u);  e <- u - m;  x <- x - eta m / (sqrt(v) + eps),
             with v as it was at the end of the warm-up
             C(u) = ||u||_2 / sqrt(d) sign(u) is sent as one number and d bits; sign(0) = 1
-            A schedule of ``local.lr`` does not scale g_i. With ``schedule_server_lr``, it scales eta.
+            A schedule of ``local.lr`` does not scale g_i, so it scales eta, unless ``schedule_server_lr`` is false.
 State       d on a client (e_i), 4 d on the server (x, m, v, e)
 Traffic     1 d down, 1 d up per client and round, after the warm-up d / 32 each way (one bit per number). In the
             first round after the warm-up, clients download m and v, 2 d, from which they compute x.
-Defaults    b1 = 0.9, b2 = 0.999, eps = 1e-8 and T = 20, a fifth of a run of 100 rounds; one local step, so that g_i is
-            the gradient of a mini-batch
+Defaults    b1 = 0.9, b2 = 0.999, T = 20, a fifth of a run of 100 rounds; one local step, so that g_i is the gradient of
+            a mini-batch. eps = 1e-3 instead of Adam's 1e-8: after the warm-up all entries of m are equally large, so
+            that parameters with a tiny v would make huge steps.
 Departures  With ``local.steps`` above 1, g_i is the mean gradient of a client's local steps. C has one scale for the
             whole vector instead of one per layer. Parameters whose gradients were all 0 during the warm-up are not
             changed later: their v is 0, so the smallest error would move them far. Clients compute x themselves after
@@ -113,7 +114,6 @@ class OneBitAdam(Synchronous):
         schedule_server_lr: True to apply the schedule of the local learning rate to the server's rate, too.
     """
 
-    schedule_server_lr = False
     default_sampling = "online"
     all_clients_participate = clients_compute_model = True
 
@@ -124,8 +124,8 @@ class OneBitAdam(Synchronous):
         warm_up: int = 20,
         beta1: float = 0.9,
         beta2: float = 0.999,
-        eps: float = 1e-8,
-        schedule_server_lr: bool = False,
+        eps: float = 1e-3,
+        schedule_server_lr: bool = True,
     ) -> None:
         local = local if local is not None else LocalSGD()
         local = local.replace(uploads="gradient", steps=1 if local.steps is None else local.steps)
@@ -135,8 +135,7 @@ class OneBitAdam(Synchronous):
         self.beta1 = check_number("beta1", beta1, minimum=0, below=1)
         self.beta2 = check_number("beta2", beta2, minimum=0, below=1)
         self.eps = check_number("eps", eps, above=0)
-        if check_bool("schedule_server_lr", schedule_server_lr):
-            self.schedule_server_lr = True
+        self.schedule_server_lr = check_bool("schedule_server_lr", schedule_server_lr)
         self.jobs["signs"] = MomentumSigns.wrapping(local, beta1=self.beta1)
 
     def start(self, fed: Federation) -> None:

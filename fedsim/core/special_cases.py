@@ -8,14 +8,6 @@ LARGER_ROUND = "larger_round"
 """A synchronous strategy has given tasks to more clients than were drawn."""
 
 
-UNSCHEDULED_STEP = "unscheduled_step"
-"""The local learning rate has a schedule, which does not scale the server's step."""
-
-UNSCHEDULED_WARNING = (
-    "the schedule does not scale the server's step, because clients send mean gradients, with local.lr divided out"
-)
-
-
 NOT_DETERMINISTIC = "not_deterministic"
 """A GPU has run an operation without a deterministic implementation."""
 

@@ -33,6 +33,11 @@ OLD_DEFAULTS: list[tuple[str, str, Any]] = [
       for kind in ("Compute", "Network", "Availability", "Bernoulli")),
     ("fedsim.data.files.TableFile", "scaling", "images"),
     ("fedsim.problems.classification.Regression", "scale_targets", False),
+    ("fedsim.client.LocalSGD", "lr", 0.1),
+    *((f"fedsim.strategies.afa.{name}", "server_lr", 0.3) for name in ("AfaCd", "AfaCs")),
+    *((f"fedsim.strategies.{name}", "schedule_server_lr", False)
+      for name in ("afa.AfaCd", "afa.AfaCs", "onebit_adam.OneBitAdam")),
+    ("fedsim.strategies.onebit_adam.OneBitAdam", "eps", 1e-8),
 ]  # fmt: skip
 """The values that runs get for the settings that they lack. Any other missing setting has today's default."""
 

@@ -20,8 +20,6 @@ class Attributes(NamedTuple):
     """The paths of settings, each with the path of the number that the method computes with."""
     scales_state: tuple[tuple[str, str], ...] = ()
     """The paths of numbers on which stored state depends, each with the consequence of a change during a run."""
-    steps_along_gradients: str = ""
-    """The method in which the server steps along mean gradients, which a schedule of the local rate does not scale."""
 
 
 _OF_COMPASS = ("min_steps", "max_steps", "latest_factor", "speed_momentum")
@@ -31,7 +29,7 @@ _BY_CLASS = {
     "fedsim.strategy.peers.Peers": Attributes(
         state=("models", "replies", "in_round", "mixing", "gossip_steps", "finished")
     ),
-    "fedsim.strategies.afa.AfaCd": Attributes(state=("tasks", "arrived", "gradient"), steps_along_gradients="on_reply"),
+    "fedsim.strategies.afa.AfaCd": Attributes(state=("tasks", "arrived", "gradient")),
     "fedsim.strategies.afa.AfaCs": Attributes(state=("G",)),
     "fedsim.strategies.dfedavg.DFedAvg": Attributes(state=("hub", "gossip_done")),
     "fedsim.strategies.fedadmm.FedADMM": Attributes(
@@ -61,7 +59,6 @@ _BY_CLASS = {
     "fedsim.strategies.fedpca.FedPE": Attributes(
         scales_state=(("jobs.train.penalty", "the server's mean keeps terms with the old value, and stays biased"),)
     ),
-    "fedsim.strategies.onebit_adam.OneBitAdam": Attributes(steps_along_gradients="aggregate"),
     "fedsim.strategies.scaffold.Scaffold": Attributes(state=("control",)),
     "fedsim.strategies.scaffold_m.ScaffoldMomentum": Attributes(
         state=("momentum",), acts_through=(("beta", "jobs.train.beta"), ("jobs.train.beta", "beta"))

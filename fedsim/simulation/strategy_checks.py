@@ -23,11 +23,9 @@ from fedsim.aggregation.server_optimizers import CALLS_BY_CLASS, counts_calls
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import argument_defaults, is_fedsim
-from fedsim.core.special_cases import UNSCHEDULED_STEP, UNSCHEDULED_WARNING
+from fedsim.core.introspection import argument_defaults
 from fedsim.core.vectors import SUMMAND_REMEDY, Summand, SummandError, same_values
 from fedsim.federation import Reply
-from fedsim.optimizers.schedules import is_constant
 from fedsim.simulation.method_attributes import attributes_by_base
 from fedsim.simulation.state import RunState
 from fedsim.strategy import Strategy, Synchronous
@@ -49,8 +47,7 @@ class StrategyChecks:
         """The strategy's aggregator after its start, or at its last model."""
 
     def before_start(self, sim: RunState) -> None:
-        """Warn of a subclass's attributes whose names the method uses for something else, and of a schedule."""
-        _check_schedule(sim)
+        """Warn of a subclass's attributes whose names the method uses for something else."""
         strategy = sim.strategy
         for path, other in self._acts_through:
             if "." not in path:  # two numbers of a rule may differ from the start, but change together
@@ -101,7 +98,6 @@ class StrategyChecks:
 
     def after_restore(self, sim: RunState) -> None:
         """Go on with a strategy whose state comes from a checkpoint."""
-        _check_schedule(sim)
         self.aggregator = sim.strategy.aggregator
         if sim.version:
             self._server_calls = None
@@ -134,29 +130,6 @@ def check_rejection(strategy: Strategy, reply: Reply) -> None:
         )
     if any(isinstance(each, Summand) for each in reply.payload.values()):
         raise SummandError(f"{where}, but the update is already in the running sum of a large model; {SUMMAND_REMEDY}")
-
-
-def schedule_warning(strategy: Any) -> str | None:
-    """Return a line if a schedule misses the server's step, or if ``schedule_server_lr`` has no schedule to apply."""
-    methods = [name for each in attributes_by_base(strategy).values() if (name := each.steps_along_gradients)]
-    if not methods:
-        return None
-    included = next(each for each in type(strategy).__mro__ if is_fedsim(each.__module__))
-    has_schedule = not is_constant(strategy.jobs["train"].schedule)
-    # A subclass that makes the step may scale it itself.
-    if has_schedule and not strategy.schedule_server_lr and not strategy.redefines(included, *methods):
-        remedy = how_to_set(strategy, "schedule_server_lr", "true")
-        return f"{type(strategy).__name__}: {UNSCHEDULED_WARNING}; {remedy} to apply it to the server's rate, too"
-    if strategy.schedule_server_lr and not has_schedule:  # not rejected, because a study may vary the schedule
-        return "strategy.schedule_server_lr=true: has no effect in a run without a schedule"
-    return None
-
-
-def _check_schedule(sim: RunState) -> None:
-    if sim.problem.trains and (line := schedule_warning(sim.strategy)):
-        sim.announce(line, UNSCHEDULED_STEP)
-        if not is_constant(sim.strategy.jobs["train"].schedule):
-            sim.special_cases.add(UNSCHEDULED_STEP)
 
 
 def _report_skipped_aggregator(sim: RunState) -> None:

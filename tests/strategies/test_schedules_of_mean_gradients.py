@@ -1,4 +1,4 @@
-"""Schedules in the methods whose clients send mean gradients: the warning, and ``schedule_server_lr``."""
+"""Schedules in the methods whose clients send mean gradients scale the server's step."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ import pytest
 from support import Given, interrupted, plain_system
 
 import fedsim
-from fedsim.optimizers import ExponentialDecay, Schedule
-from fedsim.report.wording.caveats import run_warnings
+from fedsim.optimizers import ExponentialDecay
 from fedsim.strategies.afa import AfaCd, AfaCs
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.onebit_adam import OneBitAdam
 
 FACTORS = [0.8**t * min(1, (t + 1) / 3) for t in range(7)]
-ON = {"schedule_server_lr": True}
 
 
 def rule(steps=2):
@@ -29,7 +27,7 @@ def run(strategy, problem=None, seconds=(0.101, 0.053, 0.073), **more):
 @pytest.mark.parametrize(("kind", "m"), [(AfaCd, 3), (AfaCd, 2), (AfaCs, 1)])
 def test_afa_equals_a_plain_loop_also_after_a_resume(kind, m, tmp_path):
     problem = fedsim.Quadratic(4)
-    done = run(kind(rule(), buffer_size=m, **ON), problem)
+    done = run(kind(rule(), 0.3, buffer_size=m), problem)
     x, latest, arrived = np.zeros(4), np.zeros((3, 4)), []
     starts = [(x, 0)] * 3
     arrivals = sorted((k * seconds, i) for i, seconds in enumerate((101, 53, 73)) for k in range(1, 19))
@@ -44,59 +42,30 @@ def test_afa_equals_a_plain_loop_also_after_a_resume(kind, m, tmp_path):
         starts[i] = x, (n + 1) // 3
     np.testing.assert_allclose(done.model["x"].numpy(), x, rtol=1e-9)
     resumed = interrupted(
-        lambda **more: run(kind(rule(), buffer_size=m, **ON), **more), tmp_path / "run", lambda sim: sim.updates == 7
+        lambda **more: run(kind(rule(), 0.3, buffer_size=m), **more), tmp_path / "run", lambda sim: sim.updates == 7
     )
     assert resumed.model["x"].equal(done.model["x"])
 
 
 def test_afa_with_equally_fast_clients_is_fedavg():
-    afa, avg = (run(each, seconds=(1, 1, 1)) for each in (AfaCd(rule(), 0.1, **ON), FedAvg(rule(), "uniform")))
+    afa, avg = (run(each, seconds=(1, 1, 1)) for each in (AfaCd(rule(), 0.1), FedAvg(rule(), "uniform")))
     np.testing.assert_allclose(afa.model["x"].numpy(), avg.model["x"].numpy(), rtol=1e-9)
 
 
 def test_onebit_adam_equals_a_plain_loop_after_a_resume(tmp_path):
     problem = fedsim.Quadratic(4)
     done = interrupted(
-        lambda **more: run(OneBitAdam(rule(1), **ON), problem, **more), tmp_path / "run", lambda sim: sim.round == 2
+        lambda **more: run(OneBitAdam(rule(1)), problem, **more), tmp_path / "run", lambda sim: sim.round == 2
     )
     x, m, v = np.zeros((3, 4))
     for factor in FACTORS[:6]:
         g = np.mean(problem.curvature * (x - problem.centres), axis=0)
         m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g**2
-        x = x - 0.001 * factor * m / (np.sqrt(v) + 1e-8)
+        x = x - 0.001 * factor * m / (np.sqrt(v) + 1e-3)
     np.testing.assert_allclose(done.model["x"].numpy(), x, rtol=1e-9)
 
 
-class Renamed(AfaCs):
-    pass
-
-
-class OwnStep(AfaCd):
-    def on_reply(self, fed, reply):
-        fed.publish(fed.model - self.jobs["train"].rate(fed.round) * reply["gradient"], used=[reply])
-
-
-@pytest.mark.parametrize(
-    ("make", "warns"),
-    [
-        (lambda: AfaCd(fedsim.LocalSGD(schedule=Schedule(warmup=2))), True),
-        (lambda: Renamed(rule()), True),
-        (lambda: OneBitAdam(rule()), True),
-        (lambda: AfaCd(rule(), **ON), False),
-        (lambda: AfaCd(**ON), False),
-        (lambda: OwnStep(rule()), False),
-        (AfaCd, False),
-    ],
-)
-def test_the_run_and_its_report_warn(make, warns, tmp_path):
-    done = run(make(), out=tmp_path / "run")
-    for text in ((tmp_path / "run/run.log").read_text(), str(run_warnings({"A": [done]}))):
-        assert ("does not scale the server's step" in text) == warns
-
-
-def test_a_study_warns_before_its_runs(caplog):
-    methods = {"A": {"strategy": "afa_cd", "schedule": "cosine"}, "B": {"strategy": "afa_cs"}}
-    methods["B"]["strategy.schedule_server_lr"] = True
-    fedsim.compare({"settings": {"problem": "quadratic"}, "budget": {"rounds": 2}, "methods": methods}, dry_run=True)
-    assert "AfaCd: the schedule does not scale" in caplog.text
-    assert "schedule_server_lr=true: has no effect" in caplog.text
+@pytest.mark.parametrize("kind", [AfaCd, OneBitAdam])
+def test_without_the_setting_a_schedule_leaves_single_gradients_as_they_are(kind):
+    plain = run(kind(fedsim.LocalSGD(lr=0.05, steps=1)))
+    np.testing.assert_allclose(run(kind(rule(1), schedule_server_lr=False)).model["x"], plain.model["x"], rtol=1e-9)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 
 from fedsim.core.gaps import BYPASSED
-from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES, UNSCHEDULED_STEP, UNSCHEDULED_WARNING
+from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
 from fedsim.core.warning_kinds import Warned, about
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
@@ -36,7 +36,7 @@ def run_warnings(groups: Groups) -> list[str]:
         for run in runs:
             if isinstance(caveat := run.manifest.get("compute_caveat"), str):
                 affected[caveat][label] = None
-            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run), *_of_bypasses(run), *_of_schedule(run)):
+            for line in (*_of_test_rows_and_sites(run), *_of_determinism(run), *_of_bypasses(run)):
                 affected[line][label] = None
             if (fold := fold_of(run)) and run.clock != "wall" and run.guarantee is not None:
                 affected[_spent_by_folds(fold[1])][label] = None
@@ -49,13 +49,6 @@ def _of_bypasses(run: Run) -> list[str]:
     """Return the run's warnings about a codec or an attack that has missed some messages."""
     lines = run.summary.get(BYPASSED)
     return list(map(str, lines)) if isinstance(lines, list) else []
-
-
-def _of_schedule(run: Run) -> Iterator[str]:
-    """Yield the run's warning that its schedule has missed the server's step."""
-    if isinstance(cases := run.summary.get(SPECIAL_CASES), list) and UNSCHEDULED_STEP in cases:
-        remedy = "" if run.setting("strategy.schedule_server_lr") is None else "; set strategy.schedule_server_lr=true"
-        yield UNSCHEDULED_WARNING + remedy
 
 
 def _of_determinism(run: Run) -> Iterator[str]:
