@@ -68,7 +68,7 @@ class AsyncFedAvg(Strategy):
     @override
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
         # Updates are as stale as there are clients, and those of slow clients have large weights.
-        return {} if {"server", "strategy.server_lr"} & given.keys() else {"local.lr": 0.0003}
+        return {"local.lr": 0.0003}
 
     @override
     def unused_settings(self) -> dict[str, str]:

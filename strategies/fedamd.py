@@ -109,8 +109,7 @@ class FedAMD(FedAvg):
     """FedAvg whose clients either compute a full gradient or train along the mean of these gradients.
 
     Args:
-        probability: q, the probability with which a client of the cohort is an anchor. FedAMD needs a small local.lr,
-            such as 0.01.
+        probability: q, the probability with which a client of the cohort is an anchor.
         period: all clients of every ``period``-th round are anchors, and no others; None for random anchors.
     """
 
@@ -140,8 +139,7 @@ class FedAMD(FedAvg):
     @classmethod
     @override
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
-        is_tuned = any(key.startswith(("local.", "schedule", "server", "strategy.")) for key in given)
-        return {} if is_tuned else {"local.lr": 0.01}
+        return {"local.lr": 0.01}
 
     @override
     def unused_settings(self) -> dict[str, str]:

@@ -101,15 +101,17 @@ def _checked_ranks(ranks: Any, rank: int, merge: str) -> list[int] | None:
     return checked
 
 
-def _rate_for_smallest_rank(given: Mapping[str, Any]) -> dict[str, float]:
+def _stable_rate(given: Mapping[str, Any]) -> float | None:
     """Return a stable ``local.lr`` for the settings that the user has given: steps grow with s_i = alpha / r_i."""
     try:
         ranks = given.get("strategy.ranks") or given.get("strategy.rank", LowRankSteps.rank)
         s = max(given.get("strategy.alpha", LowRankSteps.alpha) / (ranks if type(ranks) is int else min(ranks)), 1)
     except (TypeError, ZeroDivisionError):  # the constructor rejects these settings
-        return {}
-    rates = {"svd": 0.1 / s**2, "stacked": min(0.1, 0.4 / s**2)}
-    return {"local.lr": float(f"{rates.get(str(given.get('strategy.merge')), min(0.03, 0.06 / s)):.2g}")}
+        return None
+    of_new_adapters = min(0.1, 0.4 / s**2)
+    rates = {"svd": 0.1 / s**2, "stacked": of_new_adapters, "frozen_a": of_new_adapters}
+    # In the other methods, steps on B and on the A that stays between rounds enlarge each other.
+    return float(f"{rates.get(str(given.get('strategy.merge')), min(0.03, 0.06 / s)):.2g}")
 
 
 class LoRA(Synchronous):
@@ -160,19 +162,13 @@ class LoRA(Synchronous):
     @classmethod
     @override
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
-        # Steps on B and on the A that stays between rounds enlarge each other, and diverge with the usual rate.
-        is_stable = given.get("strategy.merge") in ("frozen_a", "stacked")
-        has_rate = any(key.startswith(("local.", "schedule")) for key in given)
-        is_tuned = has_rate or "strategy.alpha" in given or "strategy.rank" in given
-        if given.get("model") == "huggingface":  # its other weights are frozen, so that they need no gradients
-            layers = {"model.layers": given["strategy.layers"]} if given.get("strategy.layers") else {}
-            freezes = given.get("model.lora") is None and given.get("model.train", "layers") == "layers"
-            return {"model.train": "layers", **layers} if freezes else {}
-        if given.get("strategy.ranks") is not None or given.get("strategy.merge") == "svd":
-            return {} if "local.lr" in given else _rate_for_smallest_rank(given)
-        if is_stable:
-            return {"local.lr": None}
-        return {} if is_tuned else {"local.lr": 0.03}
+        own: dict[str, Any] = {"local.lr": _stable_rate(given)}
+        freezes = given.get("model.lora") is None and given.get("model.train", "layers") == "layers"
+        if given.get("model") == "huggingface" and freezes:  # its other weights then need no gradients
+            own["model.train"] = "layers"
+            if given.get("strategy.layers"):
+                own["model.layers"] = given["strategy.layers"]
+        return own
 
     @property
     def rule(self) -> LowRankSteps:

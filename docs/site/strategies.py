@@ -14,7 +14,7 @@ from docs.site.markup import block, join, prose, table, unmarked
 from docs.site.settings import choices, settings_table, target
 from fedsim import LocalSGD
 from fedsim.configuration.choices import preset, settings, summary
-from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.configuration.own_defaults import describe_defaults
 from fedsim.core.method_names import FAMILIES
 
 TABLES = ("docs/reference/strategies.md", "docs/reference/compatibility.md")
@@ -62,8 +62,8 @@ def _page(name: str, files: dict[str, Path], documented: set[str]) -> str:
     parts += ["## Algorithm", _with_papers(prose(title)), *_header(header), "## Settings"]
     rows = {each.key: each for path in (files[base], files[name]) for each in settings("strategy", path)}
     parts += [settings_table(rows.values()), "Local training is set by [`local`](../settings/local.md)."]
-    if name != "flower" and (own := own_default_overrides({"strategy": name}, Path.cwd())):
-        parts.append(f"Unless you choose the problem, it defaults to `{' '.join(own)}`.")
+    if name != "flower" and changes is None:
+        parts += [f"It {line}." for line in describe_defaults(name)]
     parts += [*_works_with(name), "## In Python"]
     if class_name in documented or not class_name.startswith("fedsim.strategies."):
         return join(*parts, f"{{py:class}}`{class_name}`")

@@ -117,10 +117,9 @@ def _setting_lines(group: str, path: Path) -> list[str]:
     if changes is None:
         if path.parent != CONFIG_FOLDER / "strategy" or path.stem == "flower":  # a user's class is not imported here
             return lines
-        from fedsim.configuration.own_defaults import own_default_overrides  # imports torch, which takes seconds
+        from fedsim.configuration.own_defaults import describe_defaults  # imports torch, which takes seconds
 
-        own = own_default_overrides({"strategy": path.stem}, Path.cwd())
-        return [f"  defaults to {' '.join(own)}, unless you choose the problem", *lines] if own else lines
+        return [*(f"  {line}" for line in describe_defaults(path.stem)), *lines]
     choices_of_preset = {"strategy": changes.strategy, **changes.choices}
     overrides = " ".join(f"{each}={choice}" for each, choice in choices_of_preset.items())
     return [f"  is {overrides}{' with' if lines else ''}", *lines]

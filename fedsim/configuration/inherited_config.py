@@ -79,6 +79,8 @@ def _with_removals(
     settings = inherited | typed
     plain = compose(_remaining_choices(settings, removed))
     plain.rounds = "auto"  # its number depends on the other limits
+    if "lr" in plain.local:  # and this one on the settings of the method
+        plain.local.lr = choose(parse(_remaining_choices(settings, removed)))[0].local.lr
     groups = {key: name for key, name in choice_names(plain.hydra).items() if key in removed}
     others = [each for each in given if each.key_or_group not in groups]
     config, parsed = choose([*parse([f"{key}={name}" for key, name in groups.items()]), *others])

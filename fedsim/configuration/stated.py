@@ -21,18 +21,19 @@ def without_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
     stated, defaults = dict(config), _defaults()
     for group in PARTS:
         if isinstance(stated.get(group), Mapping):
-            stated[group] = _stated_in(stated[group])
+            stated[group] = stated_in(stated[group])
     return {key: value for key, value in stated.items() if value != defaults.get(key, ...)}
 
 
 @cache
 def _defaults() -> dict[str, Any]:
     """Return the top-level defaults, and what the default choice of each part states."""
-    parts = {group: _stated_in(default_settings(group)) for group in PARTS}
+    parts = {group: stated_in(default_settings(group)) for group in PARTS}
     return read_settings(CONFIG_FOLDER / f"{CONFIG_NAME}.yaml") | parts
 
 
-def _stated_in(section: Mapping[str, Any]) -> dict[str, Any]:
+def stated_in(section: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of a section that differ from the defaults of its class."""
     module, _, name = str(section.get("_target_")).rpartition(".")
     target = find_stored(module, name)
     if not (inspect.isclass(target) or inspect.isfunction(target)):

@@ -35,7 +35,7 @@ class AdamW(Optimizer):
             adds an L2 penalty to the gradient instead, which also changes m and v.
     """
 
-    largest_lr = 0.02
+    default_lr, largest_lr = 0.001, 0.02
 
     beta1: float = 0.9
     beta2: float = 0.999
@@ -114,6 +114,8 @@ class AdaBelief(AdamW):
         rectify: whether to limit the steps while v is uncertain.
     """
 
+    default_lr = 0.01  # rectified steps are short for all of a short task
+
     eps: float = 1e-16
     weight_decay: float = 0.0
     rectify: bool = True
@@ -164,6 +166,11 @@ class LocalAdagrad(Optimizer):
     def __post_init__(self) -> None:
         self.norm = check_bool("norm", self.norm)
         self.eps = check_number("eps", self.eps, above=0)
+
+    @property
+    @override
+    def default_lr(self) -> float:
+        return 0.3 if self.norm else 0.003  # the length of the first step, in all or for each parameter
 
     @override
     def start(self, x: Tensor) -> Memory:

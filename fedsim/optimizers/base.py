@@ -15,6 +15,8 @@ from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_number
 from fedsim.core.vectors import Layout
 
+SGD_RATE = 0.1
+
 Memory = dict[str, Tensor]
 """The tensors ``[n, ...]`` that an optimizer keeps from one step to the next, by name. Each client has a row."""
 
@@ -54,6 +56,11 @@ class Optimizer(Recorded):
     """True if :meth:`direction` takes a fourth argument, the :class:`LayerInputs` of all layers."""
     needs_model_parameters: ClassVar[bool] = False
     """True if it can train only the parameters of the whole model, and a client cannot keep its memory."""
+
+    @property
+    def default_lr(self) -> float | None:
+        """The learning rate of a run that states none; None if the optimizer has none."""
+        return SGD_RATE
 
     def start(self, x: Tensor) -> Memory:
         """Return the memory before the first step, given the parameters ``x [n, d]``."""
@@ -105,6 +112,8 @@ class Nesterov(Optimizer):
     Args:
         momentum: share of the velocity that remains after a step, in [0, 1).
     """
+
+    default_lr = 0.01
 
     momentum: float = 0.9
 

@@ -93,7 +93,8 @@ class LabelledProblem(Problem):
     def __init__(self, data: Any, partition: Partition | None, targets: str = "classes") -> None:
         self._targets = targets
         self.data = Embedded() if data is None else as_source(data, targets)
-        default = Dirichlet() if targets == "classes" else Iid()
+        is_iid = targets != "classes" or getattr(self.data, "defaults_to_iid", False)
+        default = Iid() if is_iid else Dirichlet()
         self.partition = default if partition is None else partition
         if not isinstance(self.partition, Partition):
             raise ConfigError(f"partition={partition!r}: must be a Partition")

@@ -155,7 +155,7 @@ class Strategy(Overridable, Recorded):
 
         The keys are those of the command line: ``problem`` and ``data`` (names of fedsim's choices), ``clients``, and
         settings such as ``local.lr`` or ``problem.client_test``. Settings that the user gives take precedence.
-        If ``given`` drops the usual ``local.lr``, the run warns, unless the result has None for it.
+        ``local.lr`` also holds for any problem of the user's, but only for SGD.
 
         Args:
             given: the settings that the user has given, by key. Another optimizer than SGD counts as ``local.lr``.

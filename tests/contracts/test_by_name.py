@@ -11,23 +11,20 @@ from support import TESTS, hashes
 from support.every_strategy import LONG_WITH_DEFAULTS, PEERS, improvement, run
 
 import fedsim
-from fedsim import LocalSGD
-from fedsim.configuration.choices import choices
+from fedsim.configuration.choices import choices, preset
 from fedsim.configuration.compose import Composer
-from fedsim.configuration.own_defaults import own_default_overrides
+from fedsim.configuration.own_defaults import describe_defaults, own_default_overrides
 from fedsim.configuration.resolving import resolved
-from fedsim.optimizers import Schedule
 from fedsim.runs.preparation.own_defaults import DEFAULT_CLIENTS, apply_own_defaults
-from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.dadao import DADAO
 from fedsim.strategies.fedamd import FedAMD
 from fedsim.strategies.fedpca import FedPG
 from fedsim.strategies.fzoos import FedZO
-from fedsim.strategies.lora import LoRA
 from fedsim.strategies.sapo import SAPO
 from fedsim.strategies.slim_kl import SlimKL
 from fedsim.strategies.spiderboost import SpiderBoost
 
+PRESET_NAMES = {name for name, path in choices("strategy", TESTS).items() if preset(path)}
 CHEAPER = {
     **dict.fromkeys(("fzoos", "slim_kl"), ("rounds=2",)),
     **dict.fromkeys(("diloco", "async_diloco"), ("cohort=2",)),
@@ -46,7 +43,7 @@ def test_a_strategy_learns_by_its_name(name: str, tmp_path: Path) -> None:
 
     ``test_every_strategy`` makes the same run, and a longer one, of those that are left out here.
     """
-    runs_to_the_end = name == "one_byte" or own_default_overrides({"strategy": name}, TESTS)
+    runs_to_the_end = name == "one_byte" or (name not in PRESET_NAMES and describe_defaults(name))
     end = "eval_every=20" if runs_to_the_end else "target=0.35"
     done = run(name, "rounds=20", end, *CHEAPER.get(name, ()), out=tmp_path / "run")
     if runs_to_the_end:
@@ -61,14 +58,6 @@ def test_a_strategy_learns_by_its_name(name: str, tmp_path: Path) -> None:
     [
         ("fedavg", ""),
         ("ffa_lora", ""),
-        ("fedex_lora seed=1 partition=iid optimizer=sgd", "local.lr=0.03"),
-        ("fedit experiment=lm", ""),
-        ("fedit optimizer=adam", ""),
-        ("fedit strategy.alpha=4", ""),
-        ("fedamd local.lr=0.1", ""),
-        ("fedamd model=logistic", ""),
-        ("async_fedavg problem=quadratic", ""),
-        ("async_fedavg strategy.server_lr=0.05", ""),
         ("fzoos problem=quadratic", ""),
         ("fzoos problem.dimension=3", "problem=quadratic clients=10"),
         ("fzoos problem.validation=0.2", ""),
@@ -92,43 +81,26 @@ def test_a_command_is_composed_as_if_it_had_the_strategys_settings() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "problem", "clients", "lr"),
+    ("make", "problem", "clients"),
     [
-        (FedAMD, None, 100, 0.01),
-        (lambda: FedAMD(LocalSGD()), None, 100, 0.01),
-        (lambda: FedAMD(LocalSGD(lr=0.1)), None, 100, 0.1),
-        (lambda: FedAMD(LocalSGD(schedule=Schedule(warmup=3))), None, 100, 0.1),
-        (lambda: FedAMD(period=2), None, 100, 0.1),
-        (AsyncFedAvg, None, 100, 0.0003),
-        (lambda: AsyncFedAvg(server=fedsim.Adam()), None, 100, 0.1),
-        (lambda: LoRA(merge="exact"), None, 100, 0.03),
-        (lambda: LoRA(merge="stacked"), None, 100, 0.1),
-        (lambda: LoRA(alpha=4), None, 100, 0.1),
-        (FedZO, "Quadratic", 10, 0.1),
-        (SpiderBoost, "LeastSquares", 100, 0.1),
-        (lambda: SpiderBoost(noise=0), None, 100, 0.1),
-        (DADAO, "Quadratic", 10, 0.1),
-        (SlimKL, "GaussianProcess", 4, 0.1),
-        (FedPG, "PrincipalComponents", 100, 0.1),
+        (FedAMD, None, 100),
+        (FedZO, "Quadratic", 10),
+        (SpiderBoost, "LeastSquares", 100),
+        (lambda: SpiderBoost(noise=0), None, 100),
+        (DADAO, "Quadratic", 10),
+        (SlimKL, "GaussianProcess", 4),
+        (FedPG, "PrincipalComponents", 100),
     ],
 )
-def test_python_has_the_same_defaults(make: Callable[[], Any], problem: str | None, clients: int, lr: float) -> None:
-    strategy = make()
-    found, count = apply_own_defaults(strategy, DEFAULT_CLIENTS)
+def test_python_has_the_same_defaults(make: Callable[[], Any], problem: str | None, clients: int) -> None:
+    found, count = apply_own_defaults(make(), DEFAULT_CLIENTS)
     assert (found and type(found).__name__, count) == (problem, clients)
-    assert {rule.lr for rule in strategy.jobs.values()} == {lr}
     assert apply_own_defaults(make(), 100)[1] == 100
 
 
 def test_a_run_by_name_has_the_same_bits_in_python(tmp_path: Path) -> None:
     python = fedsim.simulate(SAPO(), stop=fedsim.Stop(rounds=3), out=tmp_path / "python")
     assert hashes(python) == hashes(run("sapo", "rounds=3", out=tmp_path / "command"))
-
-
-def test_a_given_problem_keeps_the_usual_rate() -> None:
-    strategy = FedAMD()
-    fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
-    assert strategy.jobs["train"].lr == 0.1
 
 
 @pytest.mark.parametrize(

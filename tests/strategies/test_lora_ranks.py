@@ -46,7 +46,6 @@ def test_ranks_may_be_a_number_a_range_or_an_array(given: Any, ranks: list[int])
 def test_other_local_settings_keep_the_stable_rate_of_small_ranks() -> None:
     given = {"strategy.merge": "svd", "strategy.ranks": [2, 8]}
     assert LoRA.own_defaults(given | {"local.steps": 3})["local.lr"] == LoRA.own_defaults(given)["local.lr"]
-    assert not LoRA.own_defaults(given | {"local.lr": 0.3})
 
 
 class Server:

@@ -12,7 +12,7 @@ from typing import Any
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
 from fedsim.client import LocalSGD
-from fedsim.client.sgd import MAX_STEPS
+from fedsim.client.sgd import MAX_STEPS, has_default_rate
 from fedsim.communication.privacy import Privacy
 from fedsim.core.checks import (
     check_bool,
@@ -218,7 +218,7 @@ class DropInSettings:
         if self.lr_key is not None and self.lr_key in train_config:
             key = f"train_config['{self.lr_key}']"
             changes["lr"] = lr = check_number(key, train_config[self.lr_key], minimum=0)
-            if rule.lr not in (LocalSGD.lr, lr):
+            if rule.lr != lr and not has_default_rate(rule):
                 raise ConfigError(f"{key}={lr}: local.lr={rule.lr} sets the same; give one of the two")
         return rule.replace(**changes)
 

@@ -1,10 +1,9 @@
-"""Applies :meth:`Strategy.own_defaults` to a run that is started in Python without a problem."""
+"""Applies :meth:`Strategy.own_defaults` to a run that is started in Python, and chooses the default learning rate."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import fields
 from importlib import import_module, resources
 from typing import Any
@@ -13,7 +12,10 @@ import yaml
 
 from fedsim.aggregation import PlainStep
 from fedsim.client import LocalSGD
-from fedsim.core.errors import warn_once
+from fedsim.client.sgd import has_default_rate
+from fedsim.core.errors import ConfigError
+from fedsim.core.introspection import attributes_of
+from fedsim.optimizers import Optimizer
 from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem
 from fedsim.strategy import Strategy
@@ -27,14 +29,12 @@ DEFAULT_CLIENTS: int = _NotGiven(100)
 """The default of the argument ``clients``."""
 
 
-def apply_own_defaults(strategy: Strategy, clients: int, has_initial: bool = False) -> tuple[Problem | None, int]:
+def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None, int]:
     """Set the local settings that a strategy brings; return its problem (or None) and the number of clients."""
-    if type(strategy).own_defaults.__func__ is Strategy.own_defaults.__func__:  # type: ignore[attr-defined]
+    if not has_own_defaults(type(strategy)):
         return None, clients  # a user's strategy need not have the attributes that are read below
     given = _given_settings(strategy)
-    stated = {} if has_initial else strategy.own_defaults(given)
-    warn_of_dropped_rate(type(strategy), given, stated, strategy.jobs["train"].lr)
-    own = new_settings(stated, given)
+    own = new_settings(strategy.own_defaults(given), given)
     of_rules = {key.removeprefix("local."): value for key, value in own.items() if key.startswith("local.")}
     if of_rules:
         strategy.jobs = {job: rule.replace(**of_rules) for job, rule in strategy.jobs.items()}
@@ -45,22 +45,55 @@ def apply_own_defaults(strategy: Strategy, clients: int, has_initial: bool = Fal
     return problem, own.get("clients", clients) if clients is DEFAULT_CLIENTS else clients
 
 
+def apply_default_rate(strategy: Strategy, problem: Problem, stored: float | None = None) -> None:
+    """Give a learning rate to the rules of a strategy that were given none: a ``stored`` run's, or the default.
+
+    Raises:
+        ConfigError: if there is no default.
+    """
+    model = getattr(problem, "model", None)
+    for job, rule in list(strategy.jobs.items()):
+        if has_default_rate(rule):
+            given = _given_settings(strategy) if has_own_defaults(type(strategy)) else {}
+            rate = stored or default_rate(type(strategy), given, rule.optimizer, type(model), attributes_of(model))
+            if rate != rule.lr:
+                strategy.jobs[job] = rule.replace(lr=rate)
+
+
+def default_rate(
+    strategy: Any, given: Mapping[str, Any], optimizer: Optimizer, model: Any, of_model: Mapping[str, Any]
+) -> float:
+    """Return the learning rate of a run that states none: the method's, the pretrained model's or the optimizer's.
+
+    Args:
+        strategy: the class of the strategy. Its own rate is meant for SGD.
+        given: the argument of its :meth:`Strategy.own_defaults`.
+        optimizer: the optimizer of the local steps.
+        model: the class of the model.
+        of_model: the settings of the model by name.
+
+    Raises:
+        ConfigError: if none of the three has a rate.
+    """
+    own_defaults = getattr(strategy, "own_defaults", Strategy.own_defaults)  # a function may make the strategy
+    if type(optimizer) is Optimizer and (own := own_defaults(given).get("local.lr")) is not None:
+        return float(own)
+    if hasattr(model, "pretrained_rate"):
+        has_adapters = "model.train" in own_defaults({**given, "model": "huggingface"})
+        return float(model.pretrained_rate(optimizer, of_model, has_adapters))
+    if optimizer.default_lr is None:
+        raise ConfigError(f"local.lr: must be given, because {optimizer!r} has no default learning rate")
+    return optimizer.default_lr
+
+
+def has_own_defaults(kind: Any) -> bool:
+    """Return whether the class of a strategy overrides :meth:`Strategy.own_defaults`."""
+    return any("own_defaults" in vars(each) for each in getattr(kind, "__mro__", ()) if each is not Strategy)
+
+
 def new_settings(own: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of a strategy's own defaults that change a run with the ``given`` settings."""
-    return {key: value for key, value in own.items() if key not in given and (key, value) != ("local.lr", None)}
-
-
-def warn_of_dropped_rate(kind: Any, given: Mapping[str, Any], own: Mapping[str, Any], rate: Any) -> None:
-    """Warn if a run has the ``rate`` of its local rule, because its ``own`` defaults lack the strategy's usual one."""
-    usual: Mapping[str, Any] = {}
-    with suppress(KeyError):  # a user's class may rely on the settings in its yaml file
-        usual = kind.own_defaults({})
-    is_dropped = "local.lr" not in {**given, **own} and usual.get("local.lr") not in (None, rate)
-    if is_dropped and usual.get("problem") == own.get("problem"):
-        warn_once(
-            f"{kind.__name__}: its own local.lr={usual['local.lr']} does not apply with your settings, so the run has "
-            f"local.lr={rate} and may diverge; set local.lr"
-        )
+    """Return those of a strategy's own defaults that the ``given`` settings leave open, apart from its rate."""
+    return {key: value for key, value in own.items() if key not in given and key != "local.lr"}
 
 
 def choice_class(group: str, name: str) -> Any:
@@ -81,8 +114,7 @@ def _given_settings(strategy: Strategy) -> dict[str, Any]:
     for each in fields(LocalSGD):
         if isinstance(each.default, (int, float, type(None))) and getattr(rule, each.name) != each.default:
             given[f"local.{each.name}"] = getattr(rule, each.name)
-    # The rule keeps the object that it gets, so this also finds lr=0.1. Another optimizer needs another rate.
-    if rule.lr is not LocalSGD.lr or not rule.uses_sgd:
+    if not (has_default_rate(rule) and rule.uses_sgd):
         given["local.lr"] = rule.lr
     if not is_constant(rule.schedule):
         given["schedule"] = rule.schedule

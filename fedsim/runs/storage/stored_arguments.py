@@ -1,6 +1,6 @@
-"""Gives the arguments that a program has left at ``auto`` or ``None`` the values of the stopped run that it resumes.
+"""Gives the arguments that a program has left open the values of the stopped run that it resumes.
 
-A later release may have turned a default into one of these, and the program must still continue its run.
+Open are ``auto``, ``None`` and a default that has changed since the run's release.
 """
 
 from __future__ import annotations
@@ -14,35 +14,58 @@ from fedsim.core import __version__
 from fedsim.core.arguments import Calls, accept, described, settings_of
 from fedsim.core.introspection import argument_defaults, is_fedsim
 from fedsim.core.release_keys import BEGUN_BY
+from fedsim.core.stored_names import stored_name
+from fedsim.formats.from_2 import OLD_DEFAULTS
 from fedsim.runs.limits import is_limit, load_continuable
 from fedsim.runs.parts import PARTS, find, sections
 from fedsim.runs.preparation.prepare import Setup
 from fedsim.runs.provenance.record import RUN_SETTINGS
-from fedsim.runs.settings import record_of, with_infinities
+from fedsim.runs.settings import Record, find_setting, record_of, with_infinities
 
 _OPEN = (None, "auto")
 
 
 def with_stored_arguments(setup: Setup) -> Setup:
     """Return the setup of a resume. If another release has begun the run, its parts may be changed in place."""
-    if not isinstance(setup.resumed, Path):
+    if (record := _record_of_other_release(setup)) is None:
         return setup
-    manifest = load_continuable(setup.resumed).manifest
-    if manifest.get("fedsim") == __version__ and BEGUN_BY not in manifest:
-        return setup
-    stored = record_of(manifest).called
+    stored = record.called
     for name in PARTS:
         for part in find(setup, name)[:1]:
             if is_fedsim(type(part).__module__) and isinstance(stored.get(name), Mapping):
                 given = {key: each for key, each in settings_of(part).items() if not is_limit(f"{name}.{key}")}
+                given |= dict.fromkeys(_at_changed_default(part, given, stored[name]))
                 if values := _stored_values(given, stored[name]):
                     _set_arguments(setup, name, part, values)
     if not is_fedsim(type(setup.problem).__module__):  # a subclass has left arguments of its base class open
         inherited = {key: getattr(setup.problem, key, ...) for key in Calls.of(setup.problem).ours}
         open_ones = {key: None for key, each in inherited.items() if each is None}
-        vars(setup.problem).update(_stored_values(open_ones, record_of(manifest).settings.get("problem", {})))
+        vars(setup.problem).update(_stored_values(open_ones, record.settings.get("problem", {})))
     given = {key: getattr(setup, key) for key in RUN_SETTINGS if key != "initial"}
     return replace(setup, **_stored_values(given, stored))
+
+
+def _at_changed_default(part: Any, given: Mapping[str, Any], stored: Mapping[str, Any]) -> list[str]:
+    """Return the arguments of a part that have their default, where the stored run has the default of its release."""
+    changed = {name: old for owner, name, old in OLD_DEFAULTS if owner == stored_name(type(part))}
+    defaults = argument_defaults(type(part))
+    return [name for name, old in changed.items() if (given.get(name), stored.get(name)) == (defaults[name], old)]
+
+
+def stored_rate(setup: Setup) -> float | None:
+    """Return the learning rate of a resumed run that another release has begun; None for other runs."""
+    record = _record_of_other_release(setup)
+    rate = record and find_setting(record.settings, "local.lr")
+    return rate if isinstance(rate, float) else None
+
+
+def _record_of_other_release(setup: Setup) -> Record | None:
+    if not isinstance(setup.resumed, Path):
+        return None
+    manifest = load_continuable(setup.resumed).manifest
+    if manifest.get("fedsim") == __version__ and BEGUN_BY not in manifest:
+        return None
+    return record_of(manifest)
 
 
 def _stored_values(given: Mapping[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,139 @@
+"""Without a stated ``local.lr``, the rate is the method's own, or else the optimizer's."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+
+import pytest
+import torch
+
+import fedsim
+from fedsim import ConfigError, LocalSGD
+from fedsim.cli.main import main
+from fedsim.configuration.compose import Composer, compose_run
+from fedsim.core.repeats import run_warnings
+from fedsim.optimizers import AdamW, Nesterov, Optimizer, Schedule, TorchOptimizer
+from fedsim.problems.huggingface import HuggingFace
+from fedsim.runs.preparation.own_defaults import apply_default_rate
+from fedsim.strategies.async_fedavg import AsyncFedAvg
+from fedsim.strategies.fedamd import FedAMD
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.lora import LoRA
+
+FILES = {
+    "short.yaml": "rounds: 3\n",
+    "rated.yaml": "local.lr: 0.1\n",
+    "plain.yaml": "strategy: fedamd\n",
+    "listed.yaml": "defaults:\n  - override /strategy: fedamd\n  - override /model: logistic\n",
+    "mine.yaml": "_target_: fedsim.strategies.fedamd.FedAMD\nweighting: uniform\n",
+    "conf/local/own.yaml": "_target_: fedsim.SAM\n",
+    "conf/local/rated.yaml": "_target_: fedsim.SAM\nlr: 0.1\n",
+}
+PRETRAINED = "model=huggingface model.name=x"
+
+
+@pytest.mark.parametrize(
+    ("command", "rate"),
+    [
+        ("", 0.1),
+        ("optimizer=adam", 0.001),
+        ("optimizer=adam local.lr=0.1", 0.1),
+        ("optimizer=nesterov local=sam", 0.01),
+        ("optimizer=torch optimizer.make=torch.optim.RMSprop", 0.01),
+        ("optimizer=torch optimizer.make=torch.optim.SGD", 0.1),
+        ("optimizer=adam experiment=rated.yaml", 0.1),
+        ("optimizer=adam experiment=rated.yaml ~local.lr", 0.001),
+        ("local=pfedme", 0.05),
+        *((f"strategy=fedamd {more}", 0.01) for more in (
+            "", "strategy.weighting=uniform", "schedule=cosine", "initial=model.safetensors", "experiment=short.yaml",
+            "local=own", "local.steps=3", "model=mlp", "data=digits", "problem=quadratic", "optimizer=sgd",
+        )),
+        *((command, 0.01) for command in ("experiment=plain.yaml", "experiment=listed.yaml", "strategy=mine")),
+        *((f"strategy=fedamd {more}", 0.1) for more in ("local.lr=0.1", "experiment=rated.yaml", "local=rated")),
+        ("strategy=fedamd optimizer=adam", 0.001),
+        ("strategy=async_fedavg server=adam", 0.0003),
+        ("strategy=fedit model=logistic", 0.03),
+        ("strategy=fedit strategy.rank=2", 0.0075),
+        ("strategy=flora", 0.1),
+        ("strategy=sapo problem=questions", 10),
+        ("strategy=hyperfl", 0.02),
+        ("strategy=hyperfl optimizer=adam", 0.001),
+        ("strategy=diloco optimizer=adamw", 0.0004),
+        (PRETRAINED, 0.01),
+        (f"{PRETRAINED} optimizer=adam", 0.00005),
+        (f"{PRETRAINED} strategy=async_fedavg", 0.0003),
+        (f"{PRETRAINED} strategy=flora optimizer=adam", 0.001),
+    ],
+)  # fmt: skip
+def test_the_rate_of_a_command(command, rate, tmp_path):
+    for name, text in FILES.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    with run_warnings() as warned:
+        assert compose_run(command.split(), tmp_path)[0]["local"]["lr"] == rate
+    assert not warned
+
+
+def test_each_run_of_a_sweep_gets_the_rate_for_its_numbers():
+    composer = Composer()
+    runs = [composer.settings(["strategy=flora", f"strategy.alpha={alpha}"]) for alpha in (8, 16, 64)]
+    assert [each.values["local"]["lr"] for each in runs] == [0.1, 0.1, 0.0063]
+
+
+@pytest.mark.parametrize(
+    ("make", "rate"),
+    [
+        (FedAvg, 0.1),
+        (lambda: FedAvg(LocalSGD(optimizer=AdamW())), 0.001),
+        (lambda: FedAvg(LocalSGD(lr=0.1, optimizer=AdamW())), 0.1),
+        (lambda: FedAvg(LocalSGD(optimizer=AdamW()).replace(optimizer=Optimizer())), 0.1),
+        (lambda: FedAvg(dataclasses.replace(LocalSGD(), optimizer=Nesterov())), 0.01),
+        (lambda: FedAvg(LocalSGD(optimizer=TorchOptimizer(torch.optim.Adadelta))), 1.0),
+        (FedAMD, 0.01),
+        (lambda: copy.deepcopy(FedAMD(fedsim.SAM(steps=2, schedule=Schedule(warmup=3)), period=2)), 0.01),
+        (lambda: FedAMD(LocalSGD(lr=0.1)), 0.1),
+        (lambda: AsyncFedAvg(server=fedsim.Adam()), 0.0003),
+    ],
+)
+def test_the_rate_in_python_with_a_given_problem(make, rate):
+    strategy = make()
+    run = fedsim.simulate(strategy, fedsim.Quadratic(), stop=fedsim.Stop(rounds=1), clients=10)
+    assert {rule.lr for rule in strategy.jobs.values()} == {run.setting("local.lr")} == {rate}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "settings", "rate"),
+    [
+        (FedAvg(), {}, 0.01),
+        (FedAvg(LocalSGD(optimizer=AdamW())), {}, 0.00005),
+        (FedAvg(LocalSGD(optimizer=AdamW())), {"lora": 4}, 0.003),
+        (LoRA(LocalSGD(optimizer=AdamW())), {}, 0.001),
+        (LoRA(ranks=[2, 4]), {}, 0.0075),
+    ],
+)
+def test_a_pretrained_model_has_its_rate_in_python(strategy, settings, rate):
+    apply_default_rate(strategy, fedsim.Classification(model=HuggingFace("x", **settings)))
+    assert {rule.lr for rule in strategy.jobs.values()} == {rate}
+
+
+def test_a_function_without_a_default_rate_needs_one():
+    rule = LocalSGD(optimizer=TorchOptimizer(lambda model, lr: torch.optim.AdamW(model.parameters(), lr)))
+    with pytest.raises(ConfigError, match=r"^local\.lr: must be given"):
+        fedsim.simulate(FedAvg(rule), stop=fedsim.Stop(rounds=1))
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "rate"),
+    [
+        ("optimizer=adam local.lr=0.1", "", 0.1),
+        ("strategy=fedamd local.lr=0.1", "", 0.1),
+        ("optimizer=adam", "", 0.001),
+        ("optimizer=adam", "optimizer=sgd", 0.1),
+        ("", "strategy=fedamd", 0.01),
+    ],
+)
+def test_a_repeated_run_has_the_rate_of_its_command(first, then, rate, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(["run", "problem=quadratic", "rounds=1", "out=first", *first.split()]) == 0
+    assert compose_run(["experiment=first/config.yaml", *then.split()], tmp_path)[0]["local"]["lr"] == rate
