@@ -161,8 +161,10 @@ def metrics_by_torch(case: Case, state: State, x: Tensor, y: Tensor) -> tuple[fl
         y = y.view(outputs.shape).double()
         is_right = ((outputs > 0) == y).all(1)
         return functional.binary_cross_entropy_with_logits(outputs, y).item(), is_right.double().mean().item()
-    more = {"weight": outputs.new_tensor(CLASS_WEIGHTS), "label_smoothing": 0.1} if loss == "weighted" else {}
-    return functional.cross_entropy(outputs, y, **more).item(), (outputs.argmax(1) == y).double().mean().item()
+    weights = outputs.new_tensor(CLASS_WEIGHTS)
+    more = {"weight": weights / weights.mean(), "label_smoothing": 0.1} if loss == "weighted" else {}
+    losses = functional.cross_entropy(outputs, y, reduction="none", **more)
+    return losses.mean().item(), (outputs.argmax(1) == y).double().mean().item()
 
 
 class Outcome:

@@ -16,7 +16,6 @@ import fedsim
 from fedsim import Classification, LocalSGD, Regression, Stop
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness, torch_seeded
-from fedsim.core.repeats import shown_texts
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid, Pathological
 from fedsim.local_rules import Adversarial
@@ -153,30 +152,10 @@ def test_a_loss_with_weights_in_half_precision_is_evaluated() -> None:
 WEIGHTS = [1.0, 2.0, 6.0]
 
 
-@pytest.mark.parametrize(
-    ("settings", "classes", "remedy"),
-    [
-        ({"class_weights": WEIGHTS}, 1, "set problem.loss=weighted_cross_entropy"),
-        ({"loss": nn.CrossEntropyLoss(torch.tensor(WEIGHTS))}, 1, 'reduction="none"'),
-        ({"class_weights": WEIGHTS}, 2, None),
-        ({"class_weights": WEIGHTS, "loss": "weighted_cross_entropy"}, 1, None),
-    ],
-)
-def test_weights_that_cancel_get_a_warning(
-    settings: dict[str, Any], classes: int, remedy: str | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    shown_texts().clear()
-    Classification(data(THREE), Logistic(), Pathological(classes), **settings).prepare(3, Randomness(0))
-    assert (
-        ("cancel on 3 of 3 clients" in caplog.text and remedy in caplog.text) if remedy else "cancel" not in caplog.text
-    )
-
-
-def test_weighted_cross_entropy_scales_the_gradient_of_a_client_with_one_class() -> None:
+@pytest.mark.parametrize("loss", [None, "weighted_cross_entropy"])
+def test_class_weights_scale_the_gradient_of_a_client_with_one_class(loss: str | None) -> None:
     plain = Classification(data(THREE), Logistic(), Pathological(1))
-    weighted = Classification(
-        data(THREE), Logistic(), Pathological(1), loss="weighted_cross_entropy", class_weights=WEIGHTS
-    )
+    weighted = Classification(data(THREE), Logistic(), Pathological(1), loss=loss, class_weights=WEIGHTS)
     for problem in (plain, weighted):
         problem.prepare(3, Randomness(0))
     for client in range(3):

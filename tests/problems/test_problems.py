@@ -221,8 +221,8 @@ def test_example_losses_are_those_that_the_gradient_reduces(monkeypatch: pytest.
     assert losses.mean().item() == pytest.approx(squares.evaluate(point)["loss"], rel=1e-14)
     with pytest.raises(ConfigError, match="ScheduleOnly has no losses of single examples"):
         ScheduleOnly().example_losses(point, 0)
-    with pytest.raises(ConfigError, match="cross_entropy: gives no loss of single examples"):
-        prepared(class_weights=[1, 2, 3]).example_losses(x, 0)
+    with pytest.raises(ConfigError, match="CrossEntropyLoss: gives no loss of single examples"):
+        prepared(loss=torch.nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))).example_losses(x, 0)
 
 
 def test_evaluate_joins_chunks(monkeypatch: pytest.MonkeyPatch) -> None:

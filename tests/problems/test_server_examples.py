@@ -82,7 +82,8 @@ def weighted(outputs, targets):
 
 
 def of_positions(outputs, targets, weights=None):
-    return cross_entropy(outputs.flatten(0, -2), targets.flatten(), weights)
+    total = cross_entropy(outputs.flatten(0, -2), targets.flatten(), weights, reduction="sum")
+    return total / (targets >= 0).sum()
 
 
 def soft_dice(outputs, targets):
@@ -91,9 +92,9 @@ def soft_dice(outputs, targets):
 
 
 LOSSES = {  # the positions of an example, the problem's settings, and the loss of all examples in one batch
-    "class weights": ((), {"class_weights": WEIGHTS.tolist()}, weighted),
+    "class weights": ((), {"class_weights": WEIGHTS.tolist()}, partial(of_positions, weights=WEIGHTS / 4)),
     "tokens": ((5,), {}, of_positions),
-    "weighted pixels": ((2, 2), {"class_weights": WEIGHTS.tolist()}, partial(of_positions, weights=WEIGHTS)),
+    "weighted pixels": ((2, 2), {"class_weights": WEIGHTS.tolist()}, partial(of_positions, weights=WEIGHTS / 4)),
     "module": (
         (),
         {"loss": nn.CrossEntropyLoss(WEIGHTS, ignore_index=0)},

@@ -43,7 +43,7 @@ MODULES = {
 }
 LOSSES = {
     "plain": {},
-    "weights": {"loss": "weighted_cross_entropy", "class_weights": [1, 5, 20]},
+    "weights": {"class_weights": [1, 5, 20]},
     "own": {"loss": nn.CrossEntropyLoss(label_smoothing=0.1)},
 }
 
@@ -239,7 +239,6 @@ def test_a_rule_that_reads_examples_after_its_trial_fails():
     [
         (nn.BatchNorm1d(16), {}, "BatchNorm"),
         (nn.BatchNorm1d(16), {"buffers": "local", "client_test": 0.2}, "BatchNorm"),
-        (nn.Tanh(), {"class_weights": [1, 2, 3]}, "weighted_cross_entropy"),
         (nn.Tanh(), {"loss": lambda outputs, y: functional.cross_entropy(outputs, y) + outputs.std()}, "no mean"),
     ],
 )

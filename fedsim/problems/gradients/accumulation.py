@@ -10,8 +10,6 @@ from torch import Tensor, nn
 
 from fedsim.core import step_losses
 from fedsim.core.device_copies import readable
-from fedsim.data.labels import IGNORED
-from fedsim.problems.scoring.losses import CrossEntropy
 from fedsim.problems.scoring.measures import Measure, label_counts
 
 
@@ -22,8 +20,6 @@ def weight_in_mean(loss: Measure, targets: Tensor, shift: bool) -> float:
     targets, function = readable(targets), loss.function
     if shift:
         targets = targets[:, 1:]
-    if isinstance(function, CrossEntropy) and function.weights is not None and not function.by_example:
-        return float(torch.tensor(function.weights)[targets[targets != IGNORED].cpu()].sum())
     if (type(function) is nn.CrossEntropyLoss or type(function) is nn.NLLLoss) and function.reduction == "mean":
         labels = targets[targets != function.ignore_index].cpu()
         return float(len(labels) if function.weight is None else function.weight.cpu().double()[labels].sum())

@@ -10,7 +10,6 @@ from torch import Tensor
 
 from fedsim.problems.gradients.accumulation import weight_in_mean
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.scoring.losses import CrossEntropy
 from fedsim.problems.scoring.measures import Measure, joined
 from fedsim.problems.torch_modules.calls import Forward
 
@@ -31,7 +30,7 @@ class LossOfBatches:
         # Fractions make the factor exactly 1 if all examples have the same weight.
         self._estimate = Fraction(0)
         self._kept: list[Forward] = []
-        self._needs_check = not loss.by_example and not isinstance(loss.function, CrossEntropy)
+        self._needs_check = not loss.by_example
 
     def part(self, batch: Batch, forward: Forward) -> Tensor:
         """Return the term of the next batch."""

@@ -31,18 +31,17 @@ class CrossEntropy:
     """Cross-entropy after a softmax, as in torch; for sequences the mean over their positions that have a label.
 
     Args:
-        weights: weight of each class, for a weighted mean over the examples; None for equal weights.
+        weights: weight of each class; None for equal weights. The loss of an example is multiplied by its weight
+            divided by the mean of ``weights``. Divided by their sum in a batch, they would cancel at a client with one
+            class.
         smoothing: share of the target's probability that is divided equally among all classes.
-        by_example: whether the loss of each example is multiplied by its weight divided by the mean of ``weights``.
-            Otherwise the sum over a batch is divided by the sum of its weights, which cancel if they are equal.
     """
 
     weights: tuple[float, ...] | None = None
     smoothing: float = 0.0
-    by_example: bool = False
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return one number for each example, ``[n]``; for a weighted mean, one number for all examples."""
+        """Return one number for each example, ``[n]``."""
         if has_ignored(targets):
             return self._of_labelled(outputs, targets)
         if outputs.ndim > 2:
@@ -50,8 +49,6 @@ class CrossEntropy:
         weights = None
         if self.weights is not None:
             weights = moved(torch.tensor(self.weights, dtype=outputs.dtype), outputs.device)
-            if not self.by_example:
-                return functional.cross_entropy(outputs, targets, weights, label_smoothing=self.smoothing)
             weights = weights / weights.mean()
         losses = functional.cross_entropy(outputs, targets, weights, reduction="none", label_smoothing=self.smoothing)
         return example_means(losses)
@@ -59,7 +56,7 @@ class CrossEntropy:
     def _of_labelled(self, outputs: Tensor, targets: Tensor) -> Tensor:
         # For a large vocabulary, flat positions are faster and more exact than classes in the second axis.
         losses = self(outputs.flatten(0, -2), targets.flatten())
-        return losses.view(len(targets), -1).sum(1) / label_counts(targets).clamp_min(1) if losses.ndim else losses
+        return losses.view(len(targets), -1).sum(1) / label_counts(targets).clamp_min(1)
 
 
 def binary(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -128,17 +125,15 @@ def loss_of(
             "use them in the step of a fedsim.StepProblem (problem=step)"
         )
     measure = Measure(measure_name(loss), loss) if callable(loss) else measure_by_name("loss", loss, known)
-    if measure is LOSSES["weighted_cross_entropy"]:
-        if class_weights is None:
-            raise ConfigError(f"loss={loss}: needs class_weights, a list with a number for each class")
-        return Measure(measure.name, CrossEntropy(class_weights, smoothing, by_example=True), measure.target_kinds)
+    is_weighted = measure is LOSSES["weighted_cross_entropy"]
+    if is_weighted and class_weights is None:
+        raise ConfigError(f"loss={loss}: needs class_weights, a list with a number for each class")
     if class_weights is None and not smoothing:
         return measure
-    if measure is not CROSS_ENTROPY:
+    if measure is not CROSS_ENTROPY and not is_weighted:
         key, value = ("class_weights", class_weights) if class_weights else ("label_smoothing", smoothing)
         raise ConfigError(f"{key}={value}: needs loss=cross_entropy, not {measure.name}")
-    function = CrossEntropy(class_weights, smoothing)
-    return Measure(measure.name, function, measure.target_kinds, by_example=class_weights is None)
+    return Measure(measure.name, CrossEntropy(class_weights, smoothing), measure.target_kinds)
 
 
 def check_user_loss(loss: Measure, outputs: Tensor, targets: Tensor) -> None:
