@@ -1,9 +1,10 @@
-"""Warns of settings that were assigned to a supervised problem after its constructor has used them."""
+"""Rejects settings that were assigned to a supervised problem after its constructor has used them."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core.arguments import has_own_constructor
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.introspection import is_fedsim
 from fedsim.problems.metric_columns import first_target
@@ -20,8 +21,8 @@ def constructor_settings(problem: Any) -> dict[str, Any]:
     return {name: None if each is False else each for name, each in values.items()}
 
 
-def warn_of_assignments(problem: Any, has_own_loss: bool) -> None:
-    """Warn of assignments without effect. With ``has_own_loss``, a subclass may read the settings of the loss."""
+def check_assignments(problem: Any, has_own_loss: bool) -> None:
+    """Reject assignments without effect. With ``has_own_loss``, a subclass may read the settings of the loss."""
     if not (used := problem._settings_at_construction):
         return
     if names := {name for name, now in constructor_settings(problem).items() if _differs(now, used[name])}:
@@ -30,7 +31,8 @@ def warn_of_assignments(problem: Any, has_own_loss: bool) -> None:
     unheld = {f"client_{part}" for part, share in shares.items() if share and part not in problem.client_parts}
     for name in sorted(names | unheld):
         line = f"problem.{name}: was assigned, but only the constructor applies it; make a new problem with {name}=..."
-        if name in unheld and not problem.client_parts:  # clients would train on their held-out examples
+        would_leak = name in unheld and not problem.client_parts  # clients would train on their held-out examples
+        if would_leak or not has_own_constructor(type(problem)):  # which may use the name for something else
             raise ConfigError(line)
         warn_once(line)
 

@@ -120,10 +120,42 @@ def test_probabilities_have_the_right_metrics_with_a_partition_by_class(labels, 
     assert not warnings_in(caplog)
 
 
-@pytest.mark.parametrize(("last", "warns"), [(nn.Identity(), True), (nn.Flatten(0), True), (nn.Linear(1, 1), False)])
-def test_a_final_sigmoid_gets_a_warning_with_a_loss_of_logits(last, warns, caplog):
-    by_fedsim(problem_of(X, YES, with_sigmoid(1, last), loss="binary"))
-    assert any("nn.BCELoss" in each for each in warnings_in(caplog)) == warns
+class Ending(nn.Linear):
+    def __init__(self, last):
+        super().__init__(6, 2)
+        self.last = last
+
+    def forward(self, x):
+        return self.last(super().forward(x))
+
+
+@pytest.mark.parametrize(
+    ("last", "settings", "name"),
+    [
+        (lambda out: out.sigmoid()[:, :1].flatten(), {"loss": "binary"}, "sigmoid"),
+        (lambda out: torch.stack([each.sigmoid() for each in out.T], 1), {}, "sigmoid"),
+        (lambda out: out.softmax(1), {}, "softmax"),
+        (lambda out: out.softmax(1).clamp(min=1e-6), {"class_weights": "balanced"}, "softmax"),
+        (lambda out: out.softmax(1)[:, 1:], {"loss": "binary"}, "softmax"),
+    ],
+)
+def test_a_loss_of_logits_rejects_probabilities(last, settings, name):
+    with pytest.raises(ConfigError, match=f"Ending ends in a {name}, .* remove the {name}"):
+        by_fedsim(problem_of(X, YES, Ending(last), **settings))
+
+
+@pytest.mark.parametrize(
+    ("last", "loss"),
+    [
+        (lambda out: out.log_softmax(1), None),
+        (lambda out: out.softmax(1).log(), None),
+        (lambda out: out * out.sigmoid(), None),
+        (lambda out: torch.cat([out[:, :1].sigmoid(), out[:, 1:]], 1), None),
+        (lambda out: out.softmax(1), nn.CrossEntropyLoss()),
+    ],
+)
+def test_other_last_operations_and_a_users_loss_train(last, loss):
+    assert by_fedsim(problem_of(X, YES, Ending(last), loss=loss)).summary["updates"]
 
 
 def test_metrics_of_masks_get_the_axes_that_each_expects():

@@ -1,5 +1,6 @@
 """Programs that run, but do not compute what they would in their own loop, get a message whose remedy works."""
 
+from contextlib import nullcontext
 from copy import deepcopy
 
 import pandas as pd
@@ -39,15 +40,13 @@ def by_step(model, step, items=X):
 
 
 @pytest.mark.parametrize("settings", [{"loss": nn.CrossEntropyLoss()}, {"kind": StepProblem, "step": classify}])
-def test_renumbered_labels_get_a_warning(settings, caplog):
+def test_renumbered_labels_are_rejected(settings, caplog):
     start = nn.Linear(3, 4)
     assert_same_weights(by_fedsim(problem_of(start, classes=4, **settings)), by_loop(start, PAIRS, classify))
     by_fedsim(problem_of(nn.Linear(3, 3), **settings))
     assert not warnings_in(caplog)
-    by_fedsim(problem_of(start, **settings))
-    (line,) = warnings_in(caplog)
-    assert "label 3 trains the output 2" in line
-    assert "classes=4" in line
+    with pytest.raises(ConfigError, match=r"label 3 would train the output 2.*classes=4"):
+        by_fedsim(problem_of(start, **settings))
 
 
 def test_a_loss_that_only_compares_labels_gets_no_warning(caplog):
@@ -107,8 +106,8 @@ def test_a_moving_average_in_a_buffer_is_named_with_a_remedy(caplog):
     for share in (0.0, 1.0):  # a constant anchor, and a cache
         by_step(*tracking(share, nn.Buffer))
     assert not warnings_in(caplog)
-    by_step(*tracking(0.1, nn.Buffer))
-    assert "the buffer average" in warnings_in(caplog)[0]
+    with pytest.raises(ConfigError, match="the buffer average"):
+        by_step(*tracking(0.1, nn.Buffer))
 
 
 def test_a_frozen_moving_average_is_named_with_a_remedy(caplog, monkeypatch):
@@ -117,18 +116,19 @@ def test_a_frozen_moving_average_is_named_with_a_remedy(caplog, monkeypatch):
     limited = nn.Embedding(4, 3, max_norm=0.1).requires_grad_(False)
     by_step(nn.Sequential(limited, nn.Linear(3, 1)), shrink, Y)
     assert not warnings_in(caplog)
-    with pytest.raises(FedsimError, match=r"two results for one task.*leave requires_grad on"):
+    with pytest.raises(ConfigError, match=r"frozen teacher\.weight.*leave requires_grad on"):
         by_step(Averaged(is_frozen=True), shrink)
-    assert "frozen teacher.weight" in warnings_in(caplog)[0]
     with pytest.raises(ConfigError, match=r"frozen teacher\.weight.*leave requires_grad on"):
         by_fedsim(problem_of(Averaged(is_frozen=True, is_equal=False)))
     monkeypatch.setattr(leak_trials, "COPIED_BYTES", 8)
+    with pytest.raises(FedsimError, match=r"two results for one task.*leave requires_grad on"):
+        by_step(Averaged(is_frozen=True), shrink)
     with pytest.raises(ConfigError, match="if it changes frozen weights, leave requires_grad on"):
         by_step(Averaged(is_frozen=True, is_equal=False), shrink)
 
 
 @pytest.mark.parametrize("kept", ["batch", "constant", "weights"])
-def test_a_cache_of_the_first_batch_gets_a_warning(kept, caplog):
+def test_a_cache_of_the_first_batch_is_rejected(kept):
     class Caching(nn.Linear):
         cache = None
 
@@ -139,25 +139,38 @@ def test_a_cache_of_the_first_batch_gets_a_warning(kept, caplog):
                     self.bias.data = x.mean(0)
             return super().forward(x * self.cache) + torch.randn(3)
 
-    by_step(Caching(3, 3), shrink)
-    assert any("first batch" in each for each in warnings_in(caplog)) == (kept == "batch")
+    with pytest.raises(ConfigError, match="first batch") if kept == "batch" else nullcontext():
+        by_step(Caching(3, 3), shrink)
 
 
 ASSIGNED = [
-    ("loss", nn.MultiMarginLoss()), ("metrics", ["auc"]), ("class_weights", [1, 2, 3]), ("class_weights", "balanced"),
-    ("label_smoothing", 0.2), ("label_smoothing", 0), ("evaluate_train", True), ("evaluate_train", False),
+    ("loss", nn.MultiMarginLoss()), ("metrics", ["auc"]), ("class_weights", [1, 2, 3]), ("label_smoothing", 0.2),
+    ("evaluate_train", True), ("class_weights", "balanced"), ("label_smoothing", 0), ("evaluate_train", False),
     ("micro_batch", 4), ("precision", "bfloat16"),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize(("name", "value"), ASSIGNED)
-def test_an_assigned_setting_has_its_effect_or_a_warning(name, value, caplog):
+def test_an_assigned_setting_has_its_effect_or_is_rejected(name, value):
     problem = problem_of(start := nn.Linear(3, 3))
     wanted = by_fedsim(problem_of(start, **{name: value}))
     setattr(problem, name, value)
-    got = by_fedsim(problem)
-    has_effect = difference(got.model, wanted.model) == 0 and list(got.metrics) == list(wanted.metrics)
-    assert any(f"problem.{name}: was assigned" in each for each in warnings_in(caplog)) != has_effect
+    if (name, value) in ASSIGNED[:5]:
+        with pytest.raises(ConfigError, match=rf"problem\.{name}: was assigned"):
+            by_fedsim(problem)
+    else:
+        got = by_fedsim(problem)
+        assert (difference(got.model, wanted.model), list(got.metrics)) == (0, list(wanted.metrics))
+
+
+def test_a_subclass_may_assign_a_setting_in_its_constructor(caplog):
+    class Own(Classification):
+        def __init__(self, *given, **settings):
+            super().__init__(*given, **settings)
+            self.label_smoothing = 0.2
+
+    by_fedsim(problem_of(nn.Linear(3, 3), Own))
+    assert "problem.label_smoothing: was assigned" in caplog.text
 
 
 def test_an_assigned_share_of_client_tests_is_rejected():
@@ -169,11 +182,11 @@ def test_an_assigned_share_of_client_tests_is_rejected():
 
 @pytest.mark.parametrize(("name", "value"), [("private", "bias"), ("better", "smaller")])
 @pytest.mark.parametrize("validation", [0, 0.2])
-def test_assigned_settings_that_decide_the_validation_get_a_warning(name, value, validation, caplog):
+def test_assigned_settings_that_decide_the_validation_are_rejected(name, value, validation):
     problem = Classification(PAIRS * 3, nn.Linear(3, 3), client_test=0.2, validation=validation)
     setattr(problem, name, value)
-    by_fedsim(problem)
-    assert any(f"problem.{name}: was assigned" in each for each in warnings_in(caplog)) == bool(validation)
+    with pytest.raises(ConfigError, match=f"{name}: was assigned") if validation else nullcontext():
+        by_fedsim(problem)
 
 
 class Changing(nn.Module):
@@ -218,8 +231,8 @@ def test_a_frozen_layer_that_changes_once_trains_without_a_warning(change, caplo
 
 
 @pytest.mark.parametrize("change", [*AGAIN, "unit rows"])
-def test_a_frozen_layer_is_named_if_it_changes_again_by_more_than_rounding(change, caplog):
+def test_a_frozen_layer_is_named_if_it_changes_again_by_more_than_rounding(change):
     module = Changing(AGAIN.get(change, lambda model, weight, x: normalize(weight)))
-    with leak_trials.naming_leaks(module, FlatModule(module).batch(X[:4], Y[:4]), X):
+    outcome = pytest.raises(ConfigError, match=r"frozen frozen\.weight") if change in AGAIN else nullcontext()
+    with outcome, leak_trials.naming_leaks(module, FlatModule(module).batch(X[:4], Y[:4]), X):
         pass
-    assert ("frozen frozen.weight" in caplog.text) == (change in AGAIN)

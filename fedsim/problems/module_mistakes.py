@@ -1,4 +1,4 @@
-"""Warns of a user's module that runs, but is not trained as it would be in its own program."""
+"""Finds a user's module that runs, but is not trained as it would be in its own program."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from fedsim.core.errors import warn_once
+from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.problems.form_choice import given_form
 from fedsim.problems.gradients.batch import Batch
@@ -19,10 +19,12 @@ from fedsim.problems.torch_modules.modules import evaluation_mode
 LOSSES_OF_LOGITS = ("cross_entropy", "weighted_cross_entropy", "binary", "discrete_hazard")
 
 _SAME_VALUES = (
-    "Alias", "Clone", "Permute", "ReshapeAlias", "Select", "Slice", "Squeeze", "T", "ToCopy", "Transpose", "UnsafeView",
-    "Unsqueeze", "View",
+    "Alias", "Cat", "Clamp", "Clone", "Permute", "ReshapeAlias", "Select", "Slice", "Squeeze", "Stack", "T", "ToCopy",
+    "Transpose", "UnsafeView", "Unsqueeze", "View",
 )  # fmt: skip
-"""The operations of autograd whose result has values of their argument."""
+"""The operations of autograd whose result has values of their arguments."""
+
+_INSTEAD = {"Sigmoid": "for labels of 0 and 1 take loss=nn.BCELoss()", "Softmax": "take log_softmax"}
 
 
 def warn_of_training_step(module: nn.Module) -> None:
@@ -34,8 +36,8 @@ def warn_of_training_step(module: nn.Module) -> None:
         )
 
 
-def warn_of_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
-    """Warn if a user's loss or step trains other outputs than the numbers of the labels name."""
+def check_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
+    """Reject a user's loss or step that trains other outputs than the numbers of the labels name."""
     labels, form = given_form(data).values, batch._loss.form
     if not labels or (form and form.values) or not (remedy := how_to_keep_labels(module, batch, data)):
         return
@@ -43,9 +45,9 @@ def warn_of_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
     classes = len(labels) - 1 - torch.arange(len(batch)) % 2
     ours, given = (trial(module, replace(batch, targets=each)) for each in (classes, torch.tensor(labels)[classes]))
     if difference(given, ours):
-        warn_once(
-            f"{data.name}: its labels are renumbered, so the label {labels[-1]} trains the output {len(labels) - 1}, "
-            f"also in the saved model; {remedy}"
+        raise ConfigError(
+            f"{data.name}: its labels are renumbered, so the label {labels[-1]} would train the output "
+            f"{len(labels) - 1}, also in the saved model; {remedy}"
         )
 
 
@@ -59,28 +61,32 @@ def how_to_keep_labels(module: nn.Module, batch: Batch, data: Dataset) -> str:
         _, count = (module(batch.inputs.clone()) if outputs is None else outputs).shape  # a step need not return them
         if min(labels) >= 0 and count > max(*labels, len(labels)):
             return (
-                f"to train output k with label k, pass classes={count} to Dataset.from_arrays, from_torch or the like"
+                f"to train output k with label k, pass classes={count} to Dataset.from_arrays or the like, or for a "
+                f"file list 0 to {count - 1} in data.classes"
             )
     return ""
 
 
-def warn_of_sigmoid(module: nn.Module, batch: Batch, loss: str) -> None:
-    """Warn if a loss of logits gets the results of a sigmoid."""
-    if loss in LOSSES_OF_LOGITS and _ends_in_sigmoid(module, batch):
-        warn_once(
-            f"model: {type(module).__name__} ends in a sigmoid, but problem.loss={loss} and the metrics take logits; "
-            "remove the sigmoid, or for labels of 0 and 1 take loss=nn.BCELoss() "
-            "('problem.loss={_target_: torch.nn.BCELoss}')"
-        )
-
-
-def _ends_in_sigmoid(module: nn.Module, batch: Batch) -> bool:
-    """Return whether the last operation that has changed the values of a module's outputs is a sigmoid."""
-    node: Any = None
+def check_logits(module: nn.Module, batch: Batch, loss: str) -> None:
+    """Reject a module that gives a loss of logits the results of a sigmoid or softmax."""
+    if loss not in LOSSES_OF_LOGITS:
+        return
+    node = None
     # No gradient is computed, so the graph need not keep the activations.
     without_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0))
     with suppress(Exception), restoring(module), evaluation_mode(module), torch.enable_grad(), without_activations:
         node = batch.forward(module).outputs.grad_fn
-    while node is not None and node.name().partition("Backward")[0] in _SAME_VALUES:
-        node = node.next_functions[0][0]
-    return node is not None and node.name().startswith("SigmoidBackward")
+    for name, instead in _INSTEAD.items():
+        if _last_operations(node) == {name}:
+            raise ConfigError(
+                f"model: {type(module).__name__} ends in a {name.lower()}, but problem.loss={loss} and the metrics "
+                f"take logits; remove the {name.lower()}, or {instead}"
+            )
+
+
+def _last_operations(node: Any) -> set[str]:
+    """Return the names of the last operations that have changed the values at a node of autograd."""
+    name = "" if node is None else node.name().partition("Backward")[0]
+    if name not in _SAME_VALUES:
+        return {name}
+    return {each for earlier, _ in node.next_functions for each in _last_operations(earlier)}
