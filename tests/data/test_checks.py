@@ -13,9 +13,10 @@ import pandas as pd
 import pytest
 from sklearn import datasets
 
-from fedsim import Dataset
+from fedsim import ConfigError, Dataset
 from fedsim.cli.main import main
 from fedsim.data.checks import check_data
+from fedsim.data.files import TableFile
 from fedsim.data.files.table import encode_table
 from fedsim.data.sites import Sites
 
@@ -230,14 +231,29 @@ def test_class_weights_mend_a_rare_class(
     assert "no findings" in capsys.readouterr().out
 
 
-def test_a_sweep_warns_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize("client", [None, "file"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_two_training_files_with_the_same_rows_are_rejected(order: int, client: str | None, tmp_path: Path) -> None:
     clean().to_csv(tmp_path / "west.csv", index=False)
+    clean()[::order].to_csv(tmp_path / "north.csv", index=False, lineterminator="\r\n")
+    with pytest.raises(ConfigError, match=r"north\.csv and west\.csv have the same rows; remove the copy"):
+        TableFile(str(tmp_path / "*.csv"), client=client).load()
+
+
+def test_files_that_differ_only_within_a_list_are_no_copies(tmp_path: Path) -> None:
+    for site, first in (("north", 1.0), ("west", 2.0)):
+        frame = pd.DataFrame({"x": [[first, at] for at in range(20)], "label": [0, 1] * 10})
+        frame.to_parquet(tmp_path / f"{site}.parquet")
+    assert TableFile(str(tmp_path), client="file").load().client_names == ("north", "west")
+
+
+def test_a_sweep_warns_once(tmp_path: Path) -> None:
+    pd.concat([clean(), clean()[::2]]).to_csv(tmp_path / "west.csv", index=False)
     settings = ["data=table", "data.path=*.csv", "data.scaling=features", "model=logistic", "clients=2", "cohort=2"]
     command = [sys.executable, "-m", "fedsim", "run", "-m", *settings, "rounds=1", "seed=0,1", "out=sweep"]
-    clean().to_csv(tmp_path / "north.csv", index=False)
     printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert (printed.stdout + printed.stderr).count("west.csv have the same rows") == 1
-    assert "west.csv have the same rows" in (tmp_path / "sweep/seed1/run.log").read_text()
+    assert (printed.stdout + printed.stderr).count("are copies of training rows") == 1
+    assert "are copies of training rows" in (tmp_path / "sweep/seed1/run.log").read_text()
 
 
 def test_a_site_with_only_late_rows_is_announced(caplog: pytest.LogCaptureFixture) -> None:

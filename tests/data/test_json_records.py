@@ -73,7 +73,8 @@ def test_nested_objects_and_lists_become_inputs(tmp_path: Path) -> None:
 
 
 def test_json_counts_in_a_folder_without_other_tables(tmp_path: Path) -> None:
-    for name, text in (("north.jsonl", LINES), ("south.jsonl", LINES), ("about.json", "{}"), ("README.txt", "a")):
+    others = LINES.replace("1.125", "1.5")
+    for name, text in (("north.jsonl", LINES), ("south.jsonl", others), ("about.json", "{}"), ("README.txt", "a")):
         (tmp_path / name).write_text(text)
     assert load(tmp_path, client="file").client_names == ("north", "south")
     pd.DataFrame(ROWS).to_csv(tmp_path / "west.csv", index=False)

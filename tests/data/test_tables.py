@@ -131,8 +131,8 @@ def test_a_setting_decides_what_a_cell_means(cell: str, settings: dict[str, Any]
 
 
 def test_hospitals_without_a_header_are_clients(capsys: pytest.CaptureFixture[str]) -> None:
-    for site in ("north", "south"):
-        table("61,?,0", lambda at: f"{40 + at}.0,{['?', -9, 200][at % 3]},{at % 2}", 19, f"heart/{site}.data")
+    for site, age in (("north", 61), ("south", 62)):
+        table(f"{age},?,0", lambda at: f"{40 + at}.0,{['?', -9, 200][at % 3]},{at % 2}", 19, f"heart/{site}.data")
     Path("heart/heart.names").write_text("about")
     words = "data=table data.path=heart data.client=file data.columns=[age,chol,sick] data.label=sick data.fill=median"
     more = "data.missing=-9 data.scaling=features partition=natural clients=2 cohort=2 model=logistic rounds=1 out=run"
@@ -239,6 +239,11 @@ def test_leaf_reports_users_that_it_reads_twice_or_not_at_all() -> None:
     content["user_data"]["bert"] = content["user_data"]["anna"]
     Path("d/train/copy.json").write_text(json.dumps(content), encoding="utf-16")
     Path("d/train/._copy.json").write_bytes(b"\0\5")
+    with pytest.raises(ConfigError, match=r"examples of anna twice, in .*copy\.json"):
+        Leaf("d").load()
+    first.write_text(json.dumps(content).replace('"bert"', '"anna"'))
+    with pytest.raises(ConfigError, match="has the key anna twice"):
+        Leaf("d").load()
+    first.unlink()
     notes = "\n".join(Leaf("d").load().notes)
-    assert "has a user's examples twice" in notes
     assert "copy.json has examples of bert, left out" in notes

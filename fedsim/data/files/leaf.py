@@ -234,29 +234,27 @@ def read_leaf(folder: Path, notes: list[str] | None = None) -> Iterator[tuple[st
 
     A file contains ``{"users": [..], "num_samples": [..], "user_data": {user: {"x": [..], "y": [..]}}}``. Source:
     Caldas et al. 2018 (arXiv:1812.01097). Users without examples are left out. Lines about
-    what was left out, or read twice, are added to ``notes``.
+    what was left out are added to ``notes``.
 
     Raises:
-        ConfigError: if the folder has no json file, or a file has another format.
+        ConfigError: if the folder has no json file, a file has another format, or examples occur twice.
     """
     return _read_folder(folder, [] if notes is None else notes, None)
 
 
 def _read_folder(folder: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list[Any], list[Any]]]:
     seen: dict[tuple[str, bytes], Path] = {}
-    twice: dict[str, None] = {}
     empty = 0
     for path in _json_files(folder, notes):
         for user, x, y in _users(path, notes, dtype):
             key = user, _digest(x, y)
             if x and key in seen:
-                twice[path.name if seen[key] == path else f"{seen[key].name} and {path.name}"] = None
+                files = listed(sorted({seen[key].name, path.name}))
+                raise ConfigError(f"data.path={folder}: has the examples of {user} twice, in {files}; remove the copy")
             seen[key] = path
             empty += not x
             if x:
                 yield user, x, y
-    if twice:
-        _warn(folder, notes, f"{folder.name}/ has a user's examples twice, and uses both: in {listed(twice)}")
     if empty:
         notes.append(f"left out in {folder.name}/: {counted(empty, 'user')} without examples")
 
@@ -285,7 +283,7 @@ def _users(path: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list
 
     def as_mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if doubled := [key for key, count in Counter(key for key, _ in pairs).items() if count > 1]:
-            _warn(path, notes, f"{path.name} has the key {shown(doubled[0])} twice, and only the last is read")
+            raise ConfigError(f"data.path={path}: has the key {shown(doubled[0])} twice; merge or rename its entries")
         # Converted while the file is parsed, because a float in a list takes 32 bytes.
         return {key: _compact(each, dtype) if dtype and key == "x" else each for key, each in pairs}
 
@@ -311,7 +309,9 @@ def _users(path: Path, notes: list[str], dtype: Any) -> Iterator[tuple[str, list
             raise unreadable(path, wanted, reason)
         yield user, x, y
     if isinstance(content["user_data"], dict) and (unlisted := set(content["user_data"]) - dict(users).keys()):
-        _warn(path, notes, f"{path.name} has examples of {listed(sorted(unlisted))}, left out because users lacks them")
+        text = f"{path.name} has examples of {listed(sorted(unlisted))}, left out because users lacks them"
+        warn_once(f"data.path={path}: {text}")
+        notes.append(WARNING + text)
 
 
 def _compact(examples: Any, dtype: Any) -> Any:
@@ -328,11 +328,6 @@ def _squared_deviations(values: NDArray[np.float32], mean: float) -> float:
         return float(np.square(values.astype(np.float64) - mean).sum())
     half = len(values) // 16 * 8
     return _squared_deviations(values[:half], mean) + _squared_deviations(values[half:], mean)
-
-
-def _warn(path: Path, notes: list[str], text: str) -> None:
-    warn_once(f"data.path={path}: {text}")
-    notes.append(WARNING + text)
 
 
 class Femnist(ImageSource):

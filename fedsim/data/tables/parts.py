@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import filecmp
+import pickle
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -55,6 +55,8 @@ def read_parts(
     for table, name in zip(tables, _short_names(files), strict=True):
         table.files = [name]
     _check_guesses(where, tables)
+    if count > 1:
+        _check_copies(where, tables[:count])
     if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
         for at, name in enumerate(_site_names(found.train, found.test)):
             frame = tables[at].frame  # with over 100 columns, `assign` would print a PerformanceWarning
@@ -102,12 +104,11 @@ def _read_alike(files: Sequence[Path], read: Callable[..., Table], texts: Sequen
 
 
 def _report_files(table: Table, found: TableFiles) -> None:
-    """Note which files are used and which are left out, and warn of copies."""
+    """Note which files are used and which are left out."""
     names, count = _short_names([*found.train, *found.test]), len(found.train)
     if len(names) > 1:
         tested = f"; for testing {listed(names[count:])}" if found.test else ""
         table.notes.insert(0, f"{counted(count, 'file')} for training ({listed(names[:count])}){tested}")
-        _warn_of_copies(table, found.train)
     if found.left_out:
         table.notes.append(f"left out: {found.left_out}")
 
@@ -128,14 +129,14 @@ def _short_names(files: Sequence[Path]) -> list[str]:
     return names if len(set(names)) == len(names) else [str(each) for each in files]
 
 
-def _warn_of_copies(table: Table, files: Sequence[Path]) -> None:
-    """Warn of training files with the same bytes."""
-    by_size: dict[int, list[Path]] = {}
-    for file in files:
-        similar = by_size.setdefault(file.stat().st_size, [])
-        if twin := next((each for each in similar[:20] if filecmp.cmp(each, file, shallow=False)), None):
-            table.warn(f"{twin.name} and {file.name} have the same rows, which are then used twice")
-        similar.append(file)
+def _check_copies(where: str, tables: Sequence[Table]) -> None:
+    """Reject training files with the same rows, whose copies could be drawn for the test set."""
+    first: dict[int, Table] = {}
+    for table in tables:
+        rows = sorted(hash(pickle.dumps(row.tolist())) for row in table.frame.to_numpy())  # cells may be lists
+        twin = first.setdefault(hash(tuple(rows)), table)
+        if rows and twin is not table:
+            raise ConfigError(f"{where}: {twin.files[0]} and {table.files[0]} have the same rows; remove the copy")
 
 
 def read_new_rows(
