@@ -108,8 +108,11 @@ def step_weights(sim: RunState, mixing_matrix: Tensor) -> Tensor:
     online = sim.system.availability.online
     if not sim.strategy.mixing_columns_sum_to_one:
         among_online = without_offline(weights, online)
-        if not online.all():
-            _warn_of_lost_mass(sim, weights, among_online)
+        if not online.all() and _loses_mass(weights, among_online):
+            raise ConfigError(
+                f"{type(sim.strategy).__name__}: the columns of its mixing matrix sum to 1, but offline peers change "
+                "the sum of the vectors; set mixing_columns_sum_to_one = True in the class, or before this step"
+            )
         return among_online
     if not has_unit_columns(weights):
         raise ConfigError(
@@ -119,14 +122,9 @@ def step_weights(sim: RunState, mixing_matrix: Tensor) -> Tensor:
     return without_offline(weights.t(), online).t()
 
 
-def _warn_of_lost_mass(sim: RunState, weights: Tensor, among_online: Tensor) -> None:
-    """Warn if a matrix forms no means, and would have kept the sum of the vectors if all peers were online."""
-    if not has_unit_columns(weights.t()) and has_unit_columns(weights) and not has_unit_columns(among_online):
-        sim.announce(
-            f"{type(sim.strategy).__name__}: the columns of its mixing matrix sum to 1, but offline peers change the "
-            "sum of the vectors; to keep it, set mixing_columns_sum_to_one = True in the class, or before this step",
-            "gossip steps that lose mass",
-        )
+def _loses_mass(weights: Tensor, among_online: Tensor) -> bool:
+    """Return whether a matrix forms no means, and keeps the sum of the vectors only if all peers are online."""
+    return not has_unit_columns(weights.t()) and has_unit_columns(weights) and not has_unit_columns(among_online)
 
 
 def check_edges(sim: RunState, src: NDArray[np.int64], dst: NDArray[np.int64]) -> None:

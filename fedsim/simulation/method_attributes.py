@@ -1,6 +1,6 @@
-"""The attributes of the included methods that a subclass may misuse. They serve warnings, and change no result.
+"""The attributes of the included methods that a subclass may misuse. They serve checks, and change no result.
 
-The table names classes, and does not import them. So a user's copy of a method's file gets no such warnings.
+The table names classes, and does not import them. So a user's copy of a method's file gets no such checks.
 """
 
 from __future__ import annotations
@@ -34,16 +34,10 @@ _BY_CLASS = {
     "fedsim.strategies.dfedavg.DFedAvg": Attributes(state=("hub", "gossip_done")),
     "fedsim.strategies.fedadmm.FedADMM": Attributes(
         state=("theta", "initial", "joined", "delta"),
-        acts_through=(
-            ("rho", "jobs.train.penalty"),
-            ("jobs.train.penalty", "jobs.train.prox"),
-            ("warm_start", "jobs.train.warm_start"),
-        ),
+        acts_through=(("rho", "jobs.train.penalty"), ("jobs.train.penalty", "jobs.train.prox")),
     ),
     "fedsim.strategies.fedau.FedAU": Attributes(state=("estimates",), acts_through=(("cutoff", "estimates.cutoff"),)),
-    "fedsim.strategies.fedavg_m.FedAvgMomentum": Attributes(
-        state=("momentum",), acts_through=(("beta", "jobs.train.beta"),)
-    ),
+    "fedsim.strategies.fedavg_m.FedAvgMomentum": Attributes(state=("momentum",)),
     "fedsim.strategies.fedavg_m.FedAvgMomentumVR": Attributes(state=("gamma",)),
     "fedsim.strategies.fedbuff.FedBuff": Attributes(acts_through=(("buffer_size", "K"),)),
     "fedsim.strategies.fedcompass.FedCompass": Attributes(
@@ -51,7 +45,7 @@ _BY_CLASS = {
         acts_through=(("server_lr", "alpha"), *((name, f"compass.{name}") for name in _OF_COMPASS)),
     ),
     "fedsim.strategies.feddyn.FedDyn": Attributes(
-        acts_through=(("alpha", "jobs.train.alpha"), ("jobs.train.alpha", "jobs.train.prox")),
+        acts_through=(("jobs.train.alpha", "jobs.train.prox"),),
         scales_state=(
             ("jobs.train.alpha", "the clients' corrections alpha h_i change by the same factor, unlike in the paper"),
         ),

@@ -1,7 +1,7 @@
 """Finds what a strategy has changed in its local rules during a run.
 
 Workers and nodes have the rules as they were before the run. Each task carries the numbers that differ from these at
-its start. Other changes cannot travel, and get a warning.
+its start. Other changes cannot travel. They stop the run, or get a warning if the clients may not need them.
 """
 
 from __future__ import annotations
@@ -48,30 +48,30 @@ class RuleChanges:
         self._seen: dict[str, dict[str, Any]] = {job: {} for job in strategy.jobs}
         """The attributes of each rule at the last call of :meth:`update`."""
         self._changes: dict[str, dict[str, Number]] = {job: {} for job in strategy.jobs}
-        self._dispatched: list[tuple[str, dict[str, Number] | None]] = []
-        """The job of each dispatch since the last start, and its numbers then; None if they were unchanged."""
+        self._dispatched: list[tuple[str, dict[str, Number] | None, tuple[int, int]]] = []
+        """Each dispatch since the last start: its job, its numbers unless they were unchanged, updates and version."""
         self._round = -1
         self._may_differ = True
         """False while the rules hold no objects, and no attribute was assigned since the last search for changes."""
         self.numbers: dict[str, Numbers] = dict.fromkeys(strategy.jobs, ())
         """What the next tasks carry, by job."""
 
-    def note_dispatch(self, job: str, rule: LocalSGD, is_first: bool) -> None:
+    def note_dispatch(self, sim: RunState, job: str, is_first: bool) -> None:
         """Keep the numbers that a rule has at a call of ``fed.dispatch``, which may be the first of its instant."""
         if is_first:
             self._dispatched.clear()
-        self._dispatched.append((job, None if self._is_unchanged(job, rule) else _numbers(rule)))
+        rule = sim.strategy.jobs[job]
+        numbers = None if self._is_unchanged(job, rule) else _numbers(rule)
+        self._dispatched.append((job, numbers, (sim.updates, sim.version)))
 
     def update(self, sim: RunState) -> None:
         """Read the rules before tasks start.
 
         Raises:
-            ConfigError: for a number with which the rule cannot train.
+            ConfigError: for a number with which the rule cannot train, and for a change that the clients do not get.
         """
-        for _, numbers in self._dispatched:
-            if numbers is not None:
-                self._warn_of_lost_values(sim)
-                break
+        if any(numbers is not None for _, numbers, _ in self._dispatched):
+            self._check_lost_values(sim)
         for job, rule in sim.strategy.jobs.items():
             if not self._is_unchanged(job, rule) and job in self._first:
                 # A number in a tensor may change in place.
@@ -80,16 +80,16 @@ class RuleChanges:
                 self._read_numbers(sim, job, rule)
         if self._may_differ and (round := sim.round) != self._round:  # a rule may hold a thousand values
             self._round = round
-            self._warn_of_other_changes(sim)
+            self._check_other_changes(sim)
             self._may_differ = bool(self._kept) or any(map(_holds_objects, sim.strategy.jobs.values()))
 
     def check_after_messages(self, sim: RunState) -> None:
-        """Warn if ``Strategy.message`` has assigned a number, which the tasks had got before."""
+        """Reject a number that ``Strategy.message`` has assigned, because the tasks have got theirs before."""
         for job, rule in sim.strategy.jobs.items():
             if not self._is_unchanged(job, rule) and job in self._first:
                 last = self._first_numbers[job] | self._changes[job]
                 for name, value in _differences(last, _numbers(rule)).items():
-                    _announce_lost(sim, name, value, "in message(), but its task has already started with", last)
+                    raise ConfigError(_lost(sim, name, value, "in message(), but its task has started with", last))
 
     def _is_unchanged(self, job: str, rule: LocalSGD) -> bool:
         try:
@@ -97,15 +97,18 @@ class RuleChanges:
         except Exception:  # a new job, or an array in place of another
             return False
 
-    def _warn_of_lost_values(self, sim: RunState) -> None:
-        """Warn of a number that differs between the dispatches of an instant, or that was set back after them."""
-        for job in sorted({job for job, _ in self._dispatched} & self._first.keys()):
+    def _check_lost_values(self, sim: RunState) -> None:
+        """Reject a number that differs between the dispatches of an instant, or that was set back after them."""
+        for job in sorted({job for job, *_ in self._dispatched} & self._first.keys()):
             last, now = self._first_numbers[job] | self._changes[job], _numbers(sim.strategy.jobs[job])
-            calls = [numbers or last for each, numbers in self._dispatched if each == job]
-            for numbers in calls:
+            calls = [(numbers or last, counts) for each, numbers, counts in self._dispatched if each == job]
+            for numbers, counts in calls:
                 for name, value in _differences(now, numbers).items():
-                    if value != calls[-1].get(name) or now.get(name) == last.get(name):
-                        _announce_lost(sim, name, value, "for a dispatch, but all tasks of an instant start with", now)
+                    if value != calls[-1][0].get(name) or now.get(name) == last.get(name):
+                        line = _lost(sim, name, value, "for a dispatch, but all tasks of an instant start with", now)
+                        if counts == (sim.updates, sim.version):  # otherwise it may be a decay with each update
+                            raise ConfigError(line)
+                        sim.announce(line, f"values of local.{name} that clients do not get")
 
     def snapshot(self, strategy: Strategy) -> dict[str, Any]:
         """Return the state for :meth:`restore`."""
@@ -149,7 +152,7 @@ class RuleChanges:
         if not has_users_code and not needs_seeding(*type(rule).__mro__):
             for name, value in numbers:
                 if not hasattr(self._first[job], name):
-                    sim.announce(f"local.{name}={value}: has no effect, the rule has no such setting", f"local.{name}")
+                    raise ConfigError(f"local.{name}={value}: the rule has no such setting; see its constructor")
         if unplanned(numbers):
             try:
                 check_numbers(self._first[job], numbers)
@@ -159,15 +162,17 @@ class RuleChanges:
         may_read_all = rule.trains_at_dispatch or has_users_code or rule.optimizer.needs_model_parameters
         self.numbers[job] = numbers if may_read_all else unplanned(numbers)
 
-    def _warn_of_other_changes(self, sim: RunState) -> None:
+    def _check_other_changes(self, sim: RunState) -> None:
         strategy = sim.strategy
         for job in self._evidence.keys() & strategy.jobs.keys():
             for key in sorted(_differences(self._evidence[job], _evidence(strategy.jobs[job])))[:1]:
-                sim.announce(
+                line = (
                     f"local.{key}: has changed during the run, but the clients get only changed numbers of the rule "
-                    f"itself; make it a numeric field of the rule, or send it by {type(strategy).__name__}.message()",
-                    "changes of a local rule that clients do not get",
+                    f"itself; make it a numeric field of the rule, or send it by {type(strategy).__name__}.message()"
                 )
+                if _is_for_clients(key, self._first[job], strategy.jobs[job]):
+                    raise ConfigError(line)
+                sim.announce(line, "changes of a local rule that clients do not get")
         for attribute, first in self._kept.items():
             if isinstance(rule := getattr(strategy, attribute, None), LocalSGD):
                 sent = {name for each in self._changes.values() for name in each}
@@ -179,14 +184,21 @@ class RuleChanges:
                     )
 
 
-def _announce_lost(sim: RunState, name: str, value: Number, when: str, used: dict[str, Number]) -> None:
+def _lost(sim: RunState, name: str, value: Number, when: str, used: dict[str, Number]) -> str:
     remedies = {"lr": "set ctx.lr in begin() of the local rule", "steps": "pass steps to fed.dispatch"}
     remedy = remedies.get("steps" if name == "epochs" else name, "send it by message(), or add a job for each value")
-    sim.announce(
+    return (
         f"local.{name}={value}: {type(sim.strategy).__name__} has set this value {when} {used.get(name)}; for a value "
-        f"per client, {remedy}",
-        f"values of local.{name} that clients do not get",
+        f"per client, {remedy}"
     )
+
+
+def _is_for_clients(key: str, first: LocalSGD, rule: LocalSGD) -> bool:
+    """Return False for a change that only the server may read, or within an object such as ``args`` or a log."""
+    if key.startswith("optimizer"):
+        return not needs_seeding(rule.optimizer)
+    is_assigned = type(rule) is not type(first) or vars(rule).get(key) is not vars(first).get(key)
+    return is_assigned and not rule.redefines(LocalSGD, *PLANNING_METHODS)
 
 
 def _differences(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

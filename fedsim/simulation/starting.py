@@ -19,7 +19,7 @@ from fedsim.client.overrides import PLANNING_METHODS, TRAINING_METHODS
 from fedsim.client.sgd import rate_of_client
 from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
-from fedsim.core.errors import SimulationError
+from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import same_bits
 from fedsim.devices import System
@@ -51,10 +51,9 @@ def log_made_steps(sim: RunState, task: LiveTask, steps: int) -> None:
     """Replace the planned steps and examples of a task by those that its local rule has made."""
     rule = sim.strategy.jobs[task.arguments.job]
     if steps < task.steps and not rule.trains_at_dispatch:
-        sim.announce(
-            f"{type(rule).__name__} has lowered ctx.steps, but its tasks take the time of all planned steps; set "
-            "trains_at_dispatch = True in its class",
-            "lowered steps that take time",
+        raise ConfigError(
+            f"local: {type(rule).__name__} has lowered ctx.steps from {task.steps} to {steps}, but the task has taken "
+            "the time of all; set trains_at_dispatch = True in its class"
         )
     task.steps = steps
     task.samples = rule.examples(np.array([steps]), sim.samples[[task.client]]).item()

@@ -20,10 +20,13 @@ from torch import Tensor
 
 from fedsim.aggregation import Mean
 from fedsim.aggregation.server_optimizers import CALLS_BY_CLASS, counts_calls
+from fedsim.client import LocalSGD
 from fedsim.communication.privacy import PrivateMean
+from fedsim.core.arguments import Calls
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.introspection import argument_defaults
+from fedsim.core.randomness import needs_seeding
 from fedsim.core.vectors import SUMMAND_REMEDY, Summand, SummandError, same_values
 from fedsim.federation import Reply
 from fedsim.simulation.method_attributes import attributes_by_base
@@ -37,9 +40,14 @@ class StrategyChecks:
     def __init__(self, strategy: Strategy) -> None:
         self._attributes = attributes_by_base(strategy)
         self._acts_through = [pair for each in self._attributes.values() for pair in each.acts_through]
-        self._first = {path: _number_at(strategy, path) for pair in self._acts_through for path in pair}
+        calls = Calls.of(strategy)
+        passed_on = sorted(calls.ours.keys() - calls.left.keys() - {*dir(LocalSGD)})
+        self._acts_through += [(name, f"jobs.train.{name}") for name in passed_on]
+        # A rule's number may have been assigned before the run, so it is compared with what the constructor has left.
+        paths = [path for pair in self._acts_through for path in pair]
+        self._first = {path: _number_at(calls.left if "." in path else strategy, path) for path in paths}
         self._scales_state = [pair for each in self._attributes.values() for pair in each.scales_state]
-        self._first |= {path: _number_at(strategy, path) for path, _ in self._scales_state}
+        self._at_start = {path: _number_at(strategy, path) for path, _ in self._scales_state}
         self._round = -1
         self._server_calls: Counter[str] | None = CALLS_BY_CLASS.copy()
         """The calls of server optimizers before the run; None after the first model."""
@@ -49,9 +57,6 @@ class StrategyChecks:
     def before_start(self, sim: RunState) -> None:
         """Warn of a subclass's attributes whose names the method uses for something else."""
         strategy = sim.strategy
-        for path, other in self._acts_through:
-            if "." not in path:  # two numbers of a rule may differ from the start, but change together
-                _compare(sim, path, other)
         for owner, attributes in self._attributes.items():
             for name in attributes.state:
                 if value := _number_at(strategy, name):
@@ -68,7 +73,7 @@ class StrategyChecks:
             ConfigError: if the run would pass for a private or a robust one.
         """
         strategy = sim.strategy
-        if self._first and sim.round != self._round:
+        if (self._first or self._at_start) and sim.round != self._round:
             self._round = sim.round
             self._compare_changed(sim)
         if self._server_calls is not None:
@@ -110,7 +115,7 @@ class StrategyChecks:
                 _compare(sim, path, other)
         for path, consequence in self._scales_state:
             value = _number_at(strategy, path)
-            if value != self._first[path]:
+            if value != self._at_start[path]:
                 sim.announce(
                     f"{type(strategy).__name__}.{_as_code(path)}={value}: differs from its value before the run. With "
                     f"each change, {consequence}; keep the constructor's value, or take FedADMM, whose rho may change",
@@ -147,20 +152,21 @@ def _compare(sim: RunState, path: str, other: str) -> None:
     value, in_effect = _number_at(sim.strategy, path), _number_at(sim.strategy, other)
     if None not in (value, in_effect) and value != in_effect:
         one, two = _as_code(path), _as_code(other)
-        sim.announce(
+        line = (
             f"{type(sim.strategy).__name__}.{one}={value}: the method computes with self.{two}={in_effect}; pass the "
-            "value to the constructor, change both during the run, or rename an attribute of your own",
-            f"the attribute {sorted([path, other])}",
+            "value to the constructor, or change both during the run"
         )
+        if not needs_seeding(sim.strategy, *sim.strategy.jobs.values()):  # no code of the user reads the number
+            raise ConfigError(line)
+        sim.announce(f"{line}, or rename an attribute of your own", f"the attribute {sorted([path, other])}")
 
 
 def _as_code(path: str) -> str:
     return path.replace("jobs.train", 'jobs["train"]')
 
 
-def _number_at(strategy: Strategy, path: str) -> Any:
+def _number_at(value: Any, path: str) -> Any:
     """Return the number at a dotted path of attributes and keys; None if there is none."""
-    value: Any = strategy
     for name in path.split("."):
         value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
     return value if value is not None and isinstance(value, (float, int, Real)) else None

@@ -252,7 +252,7 @@ ARROWS = torch.tensor([[1, 0, 0, 1], [1, 1, 0, 0], [1, 1, 1, 0], [0, 0, 1, 1]], 
 
 
 @pytest.mark.parametrize("declares", [True, False])
-def test_push_pull_keeps_its_mass_with_offline_peers_or_gets_a_warning(declares, caplog):
+def test_push_pull_keeps_its_mass_with_offline_peers_or_is_rejected(declares):
     sums = []
 
     class PushPull(fedsim.Peers):
@@ -268,9 +268,12 @@ def test_push_pull_keeps_its_mass_with_offline_peers_or_gets_a_warning(declares,
             else:
                 super().on_exchange(fed, vectors, tag)
 
-    run(PushPull, 8)
-    assert ("mixing_columns_sum_to_one = True" in caplog.text) != declares
-    assert ([float(each.sum()) for each in sums] == pytest.approx([10] * 8)) == declares
+    if declares:
+        run(PushPull, 8)
+        assert [float(each.sum()) for each in sums] == pytest.approx([10] * 8)
+    else:
+        with pytest.raises(fedsim.ConfigError, match="mixing_columns_sum_to_one = True"):
+            run(PushPull, 8)
 
 
 @pytest.mark.parametrize(

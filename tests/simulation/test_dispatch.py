@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -120,15 +119,3 @@ def test_the_rate_that_a_rule_chooses_may_be_zero_but_not_negative():
 def test_requested_steps_are_not_confused_also_when_their_cache_is_full(monkeypatch):
     monkeypatch.setattr(starting, "MAXIMUM_CACHED", 2)
     assert list(events(lambda fed: fed.dispatch([0, 1, 2], steps=[3, 0, 2])).steps) == [3, 0, 2]
-
-
-@pytest.mark.parametrize("made", [2, 3])
-@pytest.mark.parametrize("is_declared", [False, True])
-def test_lowered_steps_are_logged(made, is_declared):
-    attributes = {"trains_at_dispatch": is_declared}
-    strategy, warnings = Hooks(type("Own", (LocalSGD,), attributes)(batch_size=4)), []
-    sim = SimpleNamespace(strategy=strategy, samples=np.array([1, 40]))
-    sim.announce = lambda text, topic: warnings.append(text)
-    task = SimpleNamespace(arguments=SimpleNamespace(job="train"), client=1, steps=3)
-    starting.log_made_steps(sim, task, made)
-    assert (task.steps, task.samples, len(warnings)) == (made, 4 * made, made < 3 and not is_declared)

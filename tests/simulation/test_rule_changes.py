@@ -14,6 +14,8 @@ from torch import nn
 import fedsim
 from fedsim.communication.compression import TopK
 from fedsim.communication.example_privacy import ExampleNoise
+from fedsim.devices.compute import ConstantCompute
+from fedsim.devices.network import NoNetwork
 from fedsim.optimizers import MFAC, MKOR, AdamW, ExponentialDecay, LocalAdagrad, Nesterov, Optimizer
 from fedsim.pool import InlinePool
 from fedsim.strategies.fedavg import FedAvg
@@ -149,9 +151,6 @@ class Holding(fedsim.LocalSGD):
     ("change", "key"),
     [
         (lambda rule: setattr(rule.args, "mu", 2), "args.mu"),
-        (lambda rule: setattr(rule, "mode", "b"), "mode"),
-        (lambda rule: setattr(rule, "anchor", torch.ones(3)), "anchor"),
-        (lambda rule: setattr(rule.optimizer, "beta1", 0.5), "optimizer.beta1"),
         (lambda rule: setattr(rule.schedule, "factor", 0.5), None),
     ],
 )
@@ -162,6 +161,14 @@ def test_other_changes_get_a_warning_unless_they_act_at_the_server(change, key, 
     assert ("message()" in caplog.text) == bool(key)
 
 
+@pytest.mark.parametrize(("key", "value"), [("mode", "b"), ("anchor", torch.ones(3)), ("optimizer.beta1", 0.5)])
+def test_an_assignment_that_the_clients_cannot_get_is_rejected(key, value):
+    rule = Holding(lr=0.001, optimizer=AdamW())
+    owner, name = rule.optimizer if "." in key else rule, key.rpartition(".")[2]
+    with pytest.raises(fedsim.ConfigError, match=rf"^local\.{key}: has changed .*message\(\)"):
+        simulate(FedAvg(rule), observer=lambda sim: setattr(owner, name, value))
+
+
 def test_a_change_of_the_rule_that_a_method_has_wrapped_gets_a_warning(caplog):
     strategy = Scaffold(rule := fedsim.LocalSGD())
     strategy.local = rule
@@ -169,9 +176,9 @@ def test_a_change_of_the_rule_that_a_method_has_wrapped_gets_a_warning(caplog):
     assert 'change self.jobs["train"].prox' in caplog.text
 
 
-def test_a_number_that_the_rule_lacks_gets_a_warning(caplog):
-    simulate(Changing(name="mu"))
-    assert "local.mu=0.5: has no effect" in caplog.text
+def test_a_number_that_the_rule_lacks_is_rejected():
+    with pytest.raises(fedsim.ConfigError, match=r"local\.mu=0\.5: the rule has no such setting"):
+        simulate(Changing(name="mu"))
 
 
 def test_fednova_normalises_by_the_numbers_that_its_tasks_had():
@@ -235,11 +242,28 @@ class OneByOne(FedAvg):
 @pytest.mark.parametrize(
     ("name", "remedy"), [("lr", "ctx.lr"), ("steps", "steps to fed.dispatch"), ("prox", "message")]
 )
-@pytest.mark.parametrize("place", ["before each", "before all", "after all", "around all", "in message"])
-def test_a_value_that_no_client_gets_has_a_warning(place, name, remedy, caplog):
-    simulate(OneByOne(name, place))
-    lines = [line for line in caplog.messages if line.startswith(f"local.{name}=") and remedy in line]
-    assert len(lines) == (place not in ("before all", "after all"))
+@pytest.mark.parametrize("place", ["before each", "around all", "in message"])
+def test_a_value_that_no_client_gets_is_rejected(place, name, remedy):
+    with pytest.raises(fedsim.ConfigError, match=rf"^local\.{name}=.*{remedy}"):
+        simulate(OneByOne(name, place))
+
+
+@pytest.mark.parametrize("place", ["before all", "after all"])
+def test_one_value_for_all_dispatches_is_accepted(place, caplog):
+    simulate(OneByOne("lr", place))
+    assert not caplog.text
+
+
+def test_a_decay_with_each_update_goes_on_if_updates_arrive_together(caplog):
+    class Decaying(fedsim.Asynchronous):
+        def on_reply(self, fed, reply):
+            fed.publish(fed.model + reply["delta"], used=[reply])
+            self.jobs["train"].lr *= 0.9
+            fed.dispatch(reply.client)
+
+    run = simulate(Decaying(fedsim.LocalSGD(steps=1)), system=fedsim.System(ConstantCompute(), NoNetwork()))
+    assert run.summary["updates"] >= 16
+    assert "has set this value" in caplog.text
 
 
 class SentRate(fedsim.LocalSGD):

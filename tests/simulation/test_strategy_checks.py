@@ -9,6 +9,7 @@ from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedat import FedAT
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedavg_m import FedAvgMomentum
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedcompass import FedCompass
 from fedsim.strategies.fedfix import FedFix
@@ -118,10 +119,8 @@ def test_the_log_names_an_override_with_its_cost_and_remedy(make, words, tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("kind", "name"),
-    [(FedCompass, "server_lr"), (FedCompass, "max_steps"), (FedCompass, "p"), (FedADMM, "rho"),
-     (FedADMM, "theta"), (ScaffoldMomentum, "momentum"), (ScaffoldMomentum, "beta"), (DFedAvg, "gossip_steps")],
-)  # fmt: skip
+    ("kind", "name"), [(FedCompass, "p"), (FedADMM, "theta"), (ScaffoldMomentum, "momentum"), (DFedAvg, "gossip_steps")]
+)
 def test_an_attribute_with_a_name_of_the_method_gets_a_warning(kind, name, caplog):
     bits(kind())
     assert not caplog.text
@@ -130,13 +129,23 @@ def test_an_attribute_with_a_name_of_the_method_gets_a_warning(kind, name, caplo
     assert [f".{name}=1" in each for each in caplog.messages] == [True]
 
 
-def test_a_change_during_the_run_gets_a_warning_only_if_it_has_no_effect(caplog):
+def test_a_change_during_the_run_is_rejected_only_if_it_has_no_effect(caplog):
     assert bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "alpha", 0.5)) == bits(
         FedCompass(server_lr=0.5)
     )
     assert not caplog.text
-    bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "server_lr", 0.5))
-    assert "computes with self.alpha=0.9" in caplog.text
+    with pytest.raises(fedsim.ConfigError, match=r"computes with self\.alpha=0\.9"):
+        bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "server_lr", 0.5))
+
+
+def test_a_subclass_gets_a_warning_for_a_setting_that_only_its_rule_has(caplog):
+    class Annealed(FedAvgMomentum):
+        def aggregate(self, fed, replies):
+            self.beta = 0.5 / fed.round
+            return super().aggregate(fed, replies)
+
+    assert bits(Annealed()) == bits(FedAvgMomentum())
+    assert 'computes with self.jobs["train"].beta' in caplog.text
 
 
 def test_a_counter_in_place_of_the_round_is_named():
@@ -166,5 +175,8 @@ def test_an_override_of_a_helper_of_fedcompass_keeps_its_effect():
 def test_the_penalty_of_fedadmm_does_not_change_alone(caplog):
     bits(FedADMM(fedsim.LocalSGD(prox=0.1)))
     assert not caplog.text
-    bits(FedADMM(), observer=lambda sim: setattr(sim.strategy.jobs["train"], "penalty", 0.5))
-    assert 'jobs["train"].prox=0.01' in caplog.text
+    with pytest.raises(fedsim.ConfigError, match=r"\.prox=0\.01"):
+        bits(FedADMM(), observer=lambda sim: setattr(sim.strategy.jobs["train"], "penalty", 0.5))
+    (before_the_run := FedADMM()).jobs["train"].penalty = 0.5
+    with pytest.raises(fedsim.ConfigError, match=r"\.prox=0\.01"):
+        bits(before_the_run)

@@ -195,6 +195,18 @@ def test_a_sketch_is_rejected_with_private_layers(kind, private):
         simulate(Listener(uploading(ENCODINGS[kind], WIDTH)), problem(private=private))
 
 
+def test_a_sketch_beside_the_update_is_rejected_with_private_layers():
+    class Both(LocalSGD):
+        def payload_spec(self, layout):
+            return super().payload_spec(layout) | {"mean": fedsim.TensorSpec((WIDTH,), layout.dtype)}
+
+        def finish(self, ctx, x):
+            return super().finish(ctx, x) | {"mean": sketched(x)}
+
+    with pytest.raises(fedsim.ConfigError, match="the upload mean contains private parameters"):
+        simulate(Listener(Both()), problem(private="head"))
+
+
 def test_a_sketch_is_rejected_with_private_layers_of_several_architectures():
     strategy = Listener(uploading(ENCODINGS["update"], WIDTH))
     strategy.takes_architectures = True

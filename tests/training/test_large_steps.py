@@ -98,6 +98,8 @@ class Adapting(LocalSGD):
 
 
 class Shortened(LocalSGD):
+    trains_at_dispatch = True
+
     def begin(self, ctx):
         ctx.steps[:] = 2
 

@@ -34,20 +34,23 @@ def work(run):
     return sorted(run.events.query("outcome == 'applied'")[["client", "steps", "samples"]].to_numpy().tolist())
 
 
-@pytest.mark.parametrize("rule", [DeclaredTired, Tired])
 @pytest.mark.parametrize(("kind", "momentum"), [(FedAvg, 0), (FedNova, 0.5), (Scaffold, 0)])
 @pytest.mark.parametrize("path", PATHS)
-def test_every_path_follows_the_rule(path, kind, momentum, rule, monkeypatch, caplog):
+def test_every_path_follows_the_rule(path, kind, momentum, monkeypatch, caplog):
     if path == "large":
         monkeypatch.setattr("fedsim.training.contexts.LARGE", 1)
-    lowered = simulate(kind(rule(steps=3, momentum=momentum)), path)
+    lowered = simulate(kind(DeclaredTired(steps=3, momentum=momentum)), path)
     given = simulate(kind(fedsim.LocalSGD(steps=[0, 1, 2, 3, 3], momentum=momentum)), path)
     torch.testing.assert_close(lowered.model, given.model)
     assert work(lowered) == work(given)
     assert "raised" not in caplog.text
-    assert ("trains_at_dispatch" in caplog.text) == (rule is Tired)
-    if rule is DeclaredTired:
-        assert lowered.summary["time"] == given.summary["time"]
+    assert lowered.summary["time"] == given.summary["time"]
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_lowered_steps_need_the_declaration(path):
+    with pytest.raises(fedsim.ConfigError, match=r"Tired has lowered ctx\.steps .* trains_at_dispatch = True"):
+        simulate(FedAvg(Tired(steps=3)), path)
 
 
 @pytest.mark.parametrize("path", ["compiled", "stacks"])
@@ -84,11 +87,11 @@ def test_a_method_that_needs_durations_names_the_declaration():
 def test_on_ray_also_with_the_warning_of_a_worker(monkeypatch, caplog):
     from fedsim.pool.ray import RayPool
 
-    class ByClient(fedsim.LocalSGD):
+    class ByClient(DeclaredTired):
         def begin(self, ctx):
             ctx.steps = ctx.clients
 
     monkeypatch.setitem(PATHS, "ray", (nn.ReLU, {"pool": lambda: RayPool(1)}))
     run = simulate(FedAvg(ByClient(steps=3)), "ray")
     assert caplog.text.count("has raised ctx.steps") == 1
-    assert run.manifest["model_sha256"] == simulate(FedAvg(Tired(steps=3))).manifest["model_sha256"]
+    assert run.manifest["model_sha256"] == simulate(FedAvg(DeclaredTired(steps=3))).manifest["model_sha256"]

@@ -27,27 +27,20 @@ from fedsim.training.backend import trainer_for
 
 
 def check_uploads(sim: Simulation) -> None:
-    """Reject undeclared uploads with private parameters in them, and ask for a declaration of the others.
-
-    Raises:
-        ConfigError: if such an upload is all that the server learns about the model.
-    """
+    """Reject undeclared uploads with private parameters in them, and ask for a declaration of the others."""
     for rule in sim.strategy.jobs.values():
         run = Combination(sim.strategy, with_architecture(sim.problem, rule._architecture), local=rule)
         if not (run.has_private_parameters and run.has_users_uploads and (names := run.undeclared_uploads())):
             continue
         revealing = sorted(names & _with_private_numbers(rule, run.problem))
-        shown, has_vector = tuple(revealing or sorted(names)), run.sends_vector(run.problem.layout)
+        shown = tuple(revealing or sorted(names))
         declare = f"declare sent_as_statistics = {shown} in {type(rule).__name__}"
         if revealing:
-            line = (
+            raise ConfigError(
                 f"problem.private: the upload {', '.join(shown)} contains private parameters, which the server would "
                 f"decode into other layers; use private=none, or if it is no encoding of the model, {declare}"
             )
-            if not has_vector:
-                raise ConfigError(line)
-            warn_once(line)
-        elif not has_vector:
+        if not run.sends_vector(run.problem.layout):
             warn_once(f"problem.private: {declare}, unless it encodes the model, which needs private=none")
 
 
