@@ -57,10 +57,11 @@ from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.budget import loaded
-from fedsim.core.errors import SimulationError, TaskError, with_place
+from fedsim.core.errors import ConfigError, SimulationError, TaskError, with_place
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.process import HeapGaps
+from fedsim.core.randomness import needs_seeding
 from fedsim.core.special_cases import NOT_STRICT
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
@@ -188,7 +189,7 @@ class Lifecycle:
             if transfer and send_start:
                 sim.channel.reject_compressed_models(type(sim.strategy).__name__)
         if ids:
-            self.preparation.rule_changes.note_dispatch(job, sim.strategy.jobs[job], is_first=not self.dispatched)
+            self.preparation.rule_changes.note_dispatch(sim, job, is_first=not self.dispatched)
         deadline_ns = None if deadline is None else to_ns(deadline)
         arguments = named_tuple(DispatchArguments, (job, tag, sim.queue.now, transfer, send_start, deadline_ns))
         architecture_of = self.preparation.architecture_of
@@ -692,7 +693,7 @@ class Lifecycle:
             self.sums = {}
         for reply in replies:
             if reply.task.id in self.client_states.waiting.revoked:
-                self._warn_of_rejected_state(reply)
+                self._report_rejected_state(reply)
                 continue
             task = self._arrived_task(reply)
             self.client_states.accept(task.client, task.id)
@@ -705,7 +706,7 @@ class Lifecycle:
     def accept(self, reply: Reply) -> None:
         """Store the state of an update's client, and free the task's vectors; see :meth:`fedsim.Federation.accept`."""
         if reply.task.id in self.client_states.waiting.revoked:
-            self._warn_of_rejected_state(reply)
+            self._report_rejected_state(reply)
             return
         task = self._arrived_task(reply)
         self.client_states.accept(task.client, task.id)
@@ -734,7 +735,7 @@ class Lifecycle:
         next_task = self.of_client.get(reply.client)
         self._close(task, "late" if why == "late" else "rejected")
         if states.is_irrevocable(task.client, task.id):
-            self._warn_of_rejected_state(reply)
+            self._report_rejected_state(reply)
         running = None
         if next_task is not None and next_task.status == RUNNING:
             running = next_task.id
@@ -748,14 +749,16 @@ class Lifecycle:
         for task in tasks:
             self.sim.strategy.on_lost(self.sim, task.view(), "rejected")
 
-    def _warn_of_rejected_state(self, reply: Reply) -> None:
-        self.sim.announce(
+    def _report_rejected_state(self, reply: Reply) -> None:
+        line = (
             f"{type(self.sim.strategy).__name__} has rejected an update of client {reply.client} and used a later one "
             "that began from its state, so the server's copy of this state is wrong. Reject a client's updates in the "
-            "order of their arrival, and drop those that on_lost names. If the server has no copy, list the state's "
-            "names in unmirrored_state of the local rule",
-            "updates from rejected state",
+            "order of their arrival, and drop those that on_lost names"
         )
+        if not needs_seeding(*self.sim.strategy.jobs.values()):  # the included rules declare their state
+            raise ConfigError(line)
+        remedy = "If the server has no copy, list the state's names in unmirrored_state of the local rule"
+        self.sim.announce(f"{line}. {remedy}", "updates from rejected state")
 
     def _arrived_task(self, reply: Reply) -> LiveTask:
         task = self._open.get(reply.task.id)

@@ -16,6 +16,7 @@ from fedsim.local_rules import Ditto
 from fedsim.optimizers import AdamW
 from fedsim.simulation import large_models
 from fedsim.strategies.fedbuff import FedBuff
+from fedsim.strategies.scaffold import ScaffoldSteps
 
 
 def follow(script, rule=None, **more):
@@ -75,6 +76,23 @@ def test_the_strategy_is_told_of_rejected_successors_and_may_reject_them_again()
 def test_using_an_update_from_rejected_state_is_reported(script, caplog):
     follow(script)
     assert "the server's copy of this state is wrong" in caplog.text
+
+
+def test_using_an_update_from_the_rejected_state_of_an_included_rule_is_an_error():
+    class Reordering(fedsim.Asynchronous):
+        first = None
+
+        def message(self, fed, task):
+            return {"control": fed.layout.zeros()}
+
+        def on_reply(self, fed, reply):
+            if self.first is not None:
+                fed.publish(fed.model, used=[reply])
+                fed.reject(self.first, "suspicious")
+            self.first = reply
+
+    with pytest.raises(fedsim.ConfigError, match="the server's copy of this state is wrong"):
+        fedsim.simulate(Reordering(ScaffoldSteps()), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=1)
 
 
 def buffered(buffer_size, rule=None, observer=lambda sim: None, **more):
