@@ -36,7 +36,6 @@ theta until all clients have trained again, so let rho settle before the end of 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -249,10 +248,11 @@ class FedADMM(Synchronous):
         if np.array_equal(objective_weights(before, self.weighting), objective_weights(fed.samples, self.weighting)):
             return
         if self.server_lr is not None or self.later_server_lr is not None:
-            logging.getLogger("fedsim").warning(
-                "with strategy.server_lr, FedADMM ignores the new weights of clients in all earlier updates, so its "
-                "model stays biased; leave it out, or start a new deployment with initial=FILE"
-            )
+            if self.joined.any():
+                raise ConfigError(
+                    "strategy.server_lr: FedADMM cannot give the earlier updates of its clients their new weights; "
+                    "leave it out, or start a new deployment with initial=FILE"
+                )
             return
         change = self.terms_of_theta.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
         self.theta = self.initial + change

@@ -29,7 +29,6 @@ optimum, because it is the mean of few x_k.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -278,14 +277,14 @@ class RERCE(Strategy):
         self.joined = np.zeros(fed.clients, dtype=np.bool_)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
-        """Warn of the changes that the method cannot follow, because its server has no duals to correct."""
+        """Reject the changes that the method cannot follow, because its server has no duals to correct."""
         if self.joined.any() and fed.samples[before == 0].any():
-            logging.getLogger("fedsim").warning(
-                "RERCE ignores the first step of a client that joins late, so its model stays biased; raise "
-                "deployment.wait_seconds so that all clients start together, or take strategy=fedadmm"
+            raise ConfigError(
+                "strategy: RERCE cannot take a client that joins late; raise deployment.wait_seconds so that all "
+                "clients start together, or take strategy=fedadmm"
             )
         if getattr(self.jobs["train"], "solver", "") == "exact" and (fed.samples != before)[self.joined].any():
-            logging.getLogger("fedsim").warning("strategy.solver=exact ignores a client's new examples; take steps")
+            raise ConfigError("strategy.solver=exact: cannot follow a client's new examples; take solver=steps")
 
     @override
     def on_reply(self, fed: Federation, reply: Reply) -> None:

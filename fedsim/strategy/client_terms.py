@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.errors import warn_once
+from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import widened
 from fedsim.federation import Federation, Reply
 
@@ -41,10 +41,10 @@ class ClientTerms:
         result = total * (float(old.sum()) / count)
         for client in np.flatnonzero((old != new) & (old > 0)).tolist():
             if self._terms is None:
-                warn_once(
+                raise ConfigError(
                     f"client {client} has a new weight, but the server has not stored its part of the sum of all "
-                    "clients' states, so the model stays biased; start a new deployment with initial=FILE"
+                    "clients' states; restore the client's data, or start a new deployment with initial=FILE"
                 )
-            term = total if self._terms is None else self._terms.get(client, 0.0)
+            term = self._terms.get(client, 0.0)
             result = result + term * (float(new[client] - old[client]) / count)
         return result

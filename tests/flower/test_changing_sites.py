@@ -36,7 +36,7 @@ WITHOUT_A_LIMIT = {
     **dict.fromkeys(("fedex_lora", "fedit", "flora", "hlora"), "local.lr=0.01"),
 }
 """Methods with random steps, or whose objective is never convex."""
-WARNING = {"rerce": "RERCE ignores", "fedadmm_released": "FedADMM ignores"}
+REFUSAL = {"rerce": "RERCE cannot take a client that joins late", "fedadmm_released": "FedADMM cannot give"}
 _STEPS = "strategy.min_steps=2 strategy.max_steps=2 local.steps=null strategy.staleness_a=0"
 SETTINGS = {
     **dict.fromkeys(("fedadam", "fedyogi", "fedadagrad"), "server.lr=1 server.tau=1 server.beta1=0.3"),
@@ -94,7 +94,7 @@ def changing(grid):
     [
         ["strategy=scaffold"],
         ["strategy=fedbuff", "strategy.unbiased=true", "strategy.staleness=constant", "strategy.weighting=samples"],
-        *(settings_of(name) for name in DEPLOYABLE if name not in {*WITHOUT_A_LIMIT, *WARNING, "slim_kl"}),
+        *(settings_of(name) for name in DEPLOYABLE if name not in {*WITHOUT_A_LIMIT, *REFUSAL, "slim_kl"}),
     ],
     ids=lambda settings: settings[0],
 )
@@ -111,13 +111,23 @@ def test_a_late_and_a_grown_site_lead_to_the_limit_of_a_punctual_start(tmp_path,
     assert float((vector(run) - expected).norm() / expected.norm()) < 0.01
 
 
-@pytest.mark.parametrize("name", [*WARNING, *WITHOUT_A_LIMIT])
-def test_the_other_methods_use_all_sites_or_say_what_they_ignore(tmp_path, caplog, name):
-    settings = f"strategy={name}", "rounds=14", *WITHOUT_A_LIMIT.get(name, "").split()
+@pytest.mark.parametrize("name", WITHOUT_A_LIMIT)
+def test_the_other_methods_use_all_sites(tmp_path, name):
+    settings = f"strategy={name}", "rounds=14", *WITHOUT_A_LIMIT[name].split()
     run = deployed(changing(sites_grid(tmp_path, *settings)))
     assert tuple(run.clients.samples) == ROWS
     assert run.clients.applied.all()
-    assert WARNING[name] in caplog.text if name in WARNING else "ignores" not in caplog.text
+
+
+@pytest.mark.parametrize("name", REFUSAL)
+def test_a_method_that_cannot_follow_the_sites_stops(tmp_path, name):
+    with pytest.raises(fedsim.ConfigError, match=REFUSAL[name]):
+        deployed(changing(sites_grid(tmp_path, f"strategy={name}", "rounds=14")))
+
+
+def test_a_sum_without_its_terms_cannot_get_other_weights():
+    with pytest.raises(fedsim.ConfigError, match="client 1 has a new weight"):
+        fedsim.ClientTerms().reweighted(torch.ones(2), np.array([4, 4]), np.array([4, 6]), "samples")
 
 
 @pytest.mark.parametrize("case", ["plain", "resumed", "large"])

@@ -193,7 +193,7 @@ def test_fedadmm_draws_one_to_all_epochs():
 
 
 @pytest.mark.parametrize("weighting", ["samples", "uniform"])
-def test_fedadmm_weights_earlier_updates_anew_if_the_clients_change(weighting, caplog):
+def test_fedadmm_weights_earlier_updates_anew_if_the_clients_change(weighting):
     def model(method, before):
         fed = federation(*before)
         method.start(fed)
@@ -206,11 +206,9 @@ def test_fedadmm_weights_earlier_updates_anew_if_the_clients_change(weighting, c
     expected = np.average([[3, 5], [-1, 10], [1, 1]], axis=0, weights=shares)
     assert model(FedADMM(weighting=weighting), [5, 2, 0]) == pytest.approx(expected)
     model(FedADMM(weighting=weighting, server_lr=1), [2, 6, 8])
-    assert "biased" not in caplog.text
     for key in ("server_lr", "later_server_lr"):
-        caplog.clear()
-        model(FedADMM(weighting=weighting, **{key: 1}), [5, 2, 0])
-        assert "biased" in caplog.text
+        with pytest.raises(ConfigError, match="cannot give the earlier updates"):
+            model(FedADMM(weighting=weighting, **{key: 1}), [5, 2, 0])
 
 
 def test_fedau_and_fedcompass_follow_a_client_that_joins():
