@@ -41,11 +41,10 @@ class FedExP(FedAvg):
     def __init__(self, local: LocalSGD | None = None, epsilon: float = 1e-3, **settings: Any) -> None:
         super().__init__(local, **settings)
         self.epsilon = check_number("epsilon", epsilon, above=0)
-        self.server_rate = self.server_lr
 
     def start(self, fed: Federation) -> None:
         """Set x^{-1} = x^0."""
-        self.previous = fed.model
+        self.previous, self.server_rate = fed.model, self.server_lr
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta^t Delta."""

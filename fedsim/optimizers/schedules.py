@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
@@ -233,16 +234,20 @@ class RefinedDecay(Schedule):
             raise ConfigError(f"norms={self.norms}: must be a list of two numbers or more, one per round")
         self.norms = [check_number("norms", each, above=0) for each in self.norms]
         self.smoothing = check_number("smoothing", self.smoothing, minimum=0, maximum=1)
-        rounds = len(self.norms)
-        half = int(self.smoothing * rounds) // 2  # the filter takes so many norms on each side
-        padded = self.norms + self.norms[rounds - half :][::-1]  # after the last round, the norms are mirrored
-        smooth = [float(np.median(padded[max(0, t - half) : t + half + 1])) for t in range(rounds)]
-        weights = (np.array(smooth) / max(smooth)) ** -2.0
-        later_weights = weights.sum() - np.cumsum(weights)  # 0 after the last round, or by rounding slightly below
-        factors = weights * later_weights
-        self._factors: list[float] = (factors / factors.max()).clip(0).tolist()
 
     @override
     @warming_up
     def __call__(self, round: int) -> float:
-        return self._factors[round] if round < len(self._factors) else 0.0
+        return _refined_factors(tuple(self.norms), self.smoothing)[round] if round < len(self.norms) else 0.0
+
+
+@lru_cache(maxsize=8)
+def _refined_factors(norms: tuple[float, ...], smoothing: float) -> tuple[float, ...]:
+    rounds = len(norms)
+    half = int(smoothing * rounds) // 2  # the filter takes so many norms on each side
+    padded = norms + norms[rounds - half :][::-1]  # after the last round, the norms are mirrored
+    smooth = [float(np.median(padded[max(0, t - half) : t + half + 1])) for t in range(rounds)]
+    weights = (np.array(smooth) / max(smooth)) ** -2.0
+    later_weights = weights.sum() - np.cumsum(weights)  # 0 after the last round, or by rounding slightly below
+    factors = weights * later_weights
+    return tuple((factors / factors.max()).clip(0).tolist())

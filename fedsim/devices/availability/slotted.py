@@ -95,11 +95,12 @@ class Bernoulli(Slotted):
     def __init__(self, p: float | list[float] = 0.5, slot: float | str = 60.0) -> None:
         super().__init__(slot)
         self.p = check_per_client("p", p, minimum=0, maximum=1)
-        self.long_run_share = np.array(self.p) if isinstance(self.p, list) else self.p
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
         check_length("availability.p", self.p, clients)
+        if type(self) is Bernoulli or self.long_run_share is None:  # a subclass may state its own
+            self.long_run_share = np.array(self.p) if isinstance(self.p, list) else self.p
         if not np.any(self.p):
             warn_once("availability.p=0: no client is ever online; give a probability above 0")
         super().prepare(clients, randomness)
@@ -139,7 +140,7 @@ class Diurnal(Slotted):
         slot: float = 600.0,
     ) -> None:
         super().__init__(check_seconds("slot", slot, minimum=SHORTEST))  # a day has no rounds
-        self.long_run_share = self.mean = check_number("mean", mean, above=0, maximum=1)
+        self.mean = check_number("mean", mean, above=0, maximum=1)
         self.amplitude = check_number("amplitude", amplitude, minimum=0, maximum=min(1.0, 1 / self.mean - 1))
         self.period = check_seconds("period", period, minimum=SHORTEST)
         self.phase_spread = check_number("phase_spread", phase_spread, minimum=0, maximum=1)
@@ -148,6 +149,12 @@ class Diurnal(Slotted):
                 f"availability.period={self.period:g}: is not longer than a slot of {self.slot:g} s, which averages "
                 f"the rhythm away; set availability.slot={self.period / 24:g}"
             )
+
+    @override
+    def prepare(self, clients: int, randomness: Randomness) -> None:
+        if type(self) is Diurnal or self.long_run_share is None:  # a subclass may state its own
+            self.long_run_share = self.mean
+        super().prepare(clients, randomness)
 
     def probability(self, slot_number: int) -> NDArray[np.float64]:
         """Return each client's probability of being online in slot ``slot_number``, ``[clients]``."""
