@@ -230,9 +230,9 @@ def test_compressed_gossip_needs_all_earlier_messages_of_an_edge(matrices, is_co
             resumed()
 
 
-def test_compressed_steps_at_the_same_time_get_a_warning(caplog):
-    run(Together, 1, availability=None, compression=TopK())
-    assert "both share one reference copy" in caplog.text
+def test_compressed_steps_at_the_same_time_are_rejected():
+    with pytest.raises(ConfigError, match=r"would share one reference copy; .* as a tuple"):
+        run(Together, 1, availability=None, compression=TopK())
 
 
 def test_a_declared_size_counts_for_each_vector():
