@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -132,7 +133,11 @@ def _short_names(files: Sequence[Path]) -> list[str]:
 def _check_copies(where: str, tables: Sequence[Table]) -> None:
     """Reject training files with the same rows, whose copies could be drawn for the test set."""
     first: dict[int, Table] = {}
-    for table in tables:
+    outlines = [str((len(each.frame), each.frame.max(numeric_only=True).tolist())) for each in tables]
+    counts = Counter(outlines)
+    for table, outline in zip(tables, outlines, strict=True):
+        if counts[outline] == 1:  # comparing the rows takes seconds
+            continue
         rows = sorted(hash(pickle.dumps(row.tolist())) for row in table.frame.to_numpy())  # cells may be lists
         twin = first.setdefault(hash(tuple(rows)), table)
         if rows and twin is not table:
