@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedsim.configuration.choices import AUTO, is_ours, without_replaced_defaults
 from fedsim.configuration.constructors import build, locate, not_accepted, parameters
@@ -31,14 +31,18 @@ def fill_in_rate(config: DictConfig, given: Mapping[str, Any]) -> bool:
     if not_accepted(values["local"], ["lr"]):  # `local._target_` has put in a class without a rate
         return False
     config.local.lr = rate = configured_rate(values, choices, given)
+    if rate is None:  # the rule must see that it was given none
+        with open_dict(config):
+            del config.local["lr"]
+        return False
     return rate is not SGD_RATE or has_own_defaults(_class_of(values, "strategy"))
 
 
-def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given: Mapping[str, Any]) -> float:
+def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given: Mapping[str, Any]) -> float | None:
     """Return the default learning rate of a configuration, given the names of its choices and its overrides by key.
 
     Raises:
-        ConfigError: if a class cannot be imported, or the optimizer cannot be built or has no default.
+        ConfigError: if a class cannot be imported, or the optimizer cannot be built.
     """
     strategy = _class_of(config, "strategy")
     if strategy is None or not_accepted(config["strategy"], ["local"]):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 from torch import Tensor, nn
 
-from fedsim.client import LocalSGD
+from fedsim.client.sgd import LocalSGD, has_default_rate
 from fedsim.core.errors import ConfigError
 from fedsim.optimizers.from_torch import TorchOptimizer, try_steps
 from fedsim.problems.architectures import each_model
@@ -60,4 +60,4 @@ def try_optimizer(rule: LocalSGD, problem: Problem) -> None:
         x = own.initial()
         if own.sharing is not None:
             x = own.sharing.whole(x)[: own.sharing.parameter_count]
-        try_steps(rule.optimizer, OptimizedCopies(own), x[None], float(np.max(rule.lr)))
+        try_steps(rule.optimizer, OptimizedCopies(own), x[None], float(np.max(rule.lr)), not has_default_rate(rule))

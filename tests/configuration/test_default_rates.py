@@ -117,8 +117,23 @@ def test_a_pretrained_model_has_its_rate_in_python(strategy, settings, rate):
     assert {rule.lr for rule in strategy.jobs.values()} == {rate}
 
 
+def make_adam(model, lr):
+    return torch.optim.AdamW(model.parameters(), lr)
+
+
+def make_sgd(model, lr):
+    return torch.optim.SGD(model.parameters(), lr)
+
+
+@pytest.mark.parametrize(("make", "more", "status"), [("adam", "", 2), ("adam", "local.lr=0.1", 0), ("sgd", "", 0)])
+def test_a_commands_function_needs_a_rate_unless_it_makes_sgd(make, more, status, tmp_path):
+    words = f"run problem=quadratic rounds=1 optimizer=torch optimizer.make={__name__}.make_{make} {more}"
+    assert main([*words.split(), f"out={tmp_path}/run"]) == status
+    assert status or fedsim.load(tmp_path / "run").manifest["settings"]["local"]["lr"] == 0.1
+
+
 def test_a_function_without_a_default_rate_needs_one():
-    rule = LocalSGD(optimizer=TorchOptimizer(lambda model, lr: torch.optim.AdamW(model.parameters(), lr)))
+    rule = LocalSGD(optimizer=TorchOptimizer(make_adam))
     with pytest.raises(ConfigError, match=r"^local\.lr: must be given"):
         fedsim.simulate(FedAvg(rule), stop=fedsim.Stop(rounds=1))
 

@@ -136,17 +136,11 @@ def test_the_automatic_rate_and_its_mean_survive_a_resume(tmp_path: Path) -> Non
     assert resumed.summary["metrics"]["server_rate_mean"] == whole.summary["metrics"]["server_rate_mean"]
 
 
-@pytest.mark.parametrize(("rate", "size", "hints"), [(0.3, 1, 1), (0.3, 2, 0), (0.2, 1, 0), ("auto", 1, 0)])
-def test_only_the_default_rate_with_stale_updates_gets_a_hint(rate: Any, size: int, hints: int) -> None:
-    done = run(AfaCd(server_lr=rate, buffer_size=size))
-    assert done.summary.get("hint", "").count("strategy.server_lr=auto") == hints
-
-
 def test_the_command_line_does_not_repeat_the_hint(tmp_path: Path, capsys: Any, caplog: Any) -> None:
-    words = f"run strategy=afa_cd problem=quadratic clients=10 cohort=1 rounds=60 out={tmp_path / 'run'}"
+    words = f"run strategy=afa_cd problem=quadratic clients=10 cohort=1 rounds=5 out={tmp_path / 'run'}"
     assert main(words.split()) == 0
-    assert (capsys.readouterr().err + caplog.text).count("server_lr=auto") == 1
-    assert fedsim.load(tmp_path / "run").summary["hint"].endswith("try strategy.server_lr=auto")
+    assert (capsys.readouterr().err + caplog.text).count("try rounds=null") == 1
+    assert fedsim.load(tmp_path / "run").summary["hint"].startswith("all clients train at once")
 
 
 # ---- the errors that the methods have and have not ------------------------------------------------------

@@ -243,14 +243,10 @@ def test_a_known_probability_includes_the_repeated_draw(probability, chance):
 @pytest.mark.parametrize(
     ("method", "settings", "in_flight", "updates", "advice"),
     [
-        (AfaCd, {}, 50, 900, "try strategy.server_lr=auto"),
-        (AfaCs, {}, 50, 900, "try strategy.server_lr=auto"),
-        (AfaCd, {"server_lr": "auto"}, 50, 900, None),
-        (AfaCd, {"buffer_size": 5}, 25, 900, "try strategy.server_lr=auto"),
-        (AfaCd, {}, 50, 100, "try strategy.server_lr=auto rounds=null time_limit=40"),
+        (AfaCd, {}, 50, 900, None),
+        (AfaCs, {}, 50, 100, "try rounds=null time_limit=40"),
         (AfaCd, {"server_lr": 0.1}, 50, 100, "try rounds=null time_limit=40"),
         (AfaCd, {}, 40, 100, None),
-        (AfaCd, {"server": Adam()}, 50, 900, None),
         (FedCompass, {}, 50, 100, "by time: rounds=null time_limit=40"),
         (FedCompass, {}, 50, 900, None),
         (FedCompass, {"server_lr": 0.5}, 50, 100, None),

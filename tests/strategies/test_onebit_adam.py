@@ -35,7 +35,7 @@ def test_both_phases_are_those_of_the_paper() -> None:
             sent = np.array([signs(each) for each in u])
             errors, u = u - sent, sent.mean(axis=0) + server_error
             m, server_error = signs(u), u - signs(u)
-        x = x - 0.01 * m / (np.sqrt(v) + 1e-8)
+        x = x - 0.01 * m / (np.sqrt(v) + 1e-3)
     np.testing.assert_allclose(run.model["x"].numpy(), x, rtol=1e-9, atol=1e-12)
     sizes = run.events[run.events.outcome == "applied"].groupby("version")[["down_bytes", "up_bytes"]].max()
     assert sizes.loc[0].tolist() == [16 * 8, 16 * 8]

@@ -13,7 +13,7 @@ import yaml
 from fedsim.aggregation import PlainStep
 from fedsim.client import LocalSGD
 from fedsim.client.sgd import has_default_rate
-from fedsim.core.errors import ConfigError
+from fedsim.core.arguments import Calls
 from fedsim.core.introspection import attributes_of
 from fedsim.optimizers import Optimizer
 from fedsim.optimizers.schedules import is_constant
@@ -46,23 +46,28 @@ def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None
 
 
 def apply_default_rate(strategy: Strategy, problem: Problem, stored: float | None = None) -> None:
-    """Give a learning rate to the rules of a strategy that were given none: a ``stored`` run's, or the default.
-
-    Raises:
-        ConfigError: if there is no default.
-    """
+    """Give a learning rate to the rules of a strategy that were given none: a ``stored`` run's, or the default."""
     model = getattr(problem, "model", None)
     for job, rule in list(strategy.jobs.items()):
         if has_default_rate(rule):
             given = _given_settings(strategy) if has_own_defaults(type(strategy)) else {}
             rate = stored or default_rate(type(strategy), given, rule.optimizer, type(model), attributes_of(model))
-            if rate != rule.lr:
+            if rate is not None and (stored is not None or rate != rule.lr):
                 strategy.jobs[job] = rule.replace(lr=rate)
+                _note_rate(strategy, job, rate)
+
+
+def _note_rate(strategy: Strategy, job: str, rate: float) -> None:
+    """Keep the rate of a further job out of the run's settings, which have that of ``local``."""
+    calls = Calls.of(strategy)
+    if job != "train" and job in calls.left.get("jobs", ()):
+        calls.left["jobs"][job]["lr"] = rate
+        calls.store(strategy)
 
 
 def default_rate(
     strategy: Any, given: Mapping[str, Any], optimizer: Optimizer, model: Any, of_model: Mapping[str, Any]
-) -> float:
+) -> float | None:
     """Return the learning rate of a run that states none: the method's, the pretrained model's or the optimizer's.
 
     Args:
@@ -72,8 +77,8 @@ def default_rate(
         model: the class of the model.
         of_model: the settings of the model by name.
 
-    Raises:
-        ConfigError: if none of the three has a rate.
+    Returns:
+        None if only the optimizer's function can tell; see :func:`fedsim.optimizers.from_torch.try_steps`.
     """
     own_defaults = getattr(strategy, "own_defaults", Strategy.own_defaults)  # a function may make the strategy
     if type(optimizer) is Optimizer and (own := own_defaults(given).get("local.lr")) is not None:
@@ -81,8 +86,6 @@ def default_rate(
     if hasattr(model, "pretrained_rate"):
         has_adapters = "model.train" in own_defaults({**given, "model": "huggingface"})
         return float(model.pretrained_rate(optimizer, of_model, has_adapters))
-    if optimizer.default_lr is None:
-        raise ConfigError(f"local.lr: must be given, because {optimizer!r} has no default learning rate")
     return optimizer.default_lr
 
 
