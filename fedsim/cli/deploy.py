@@ -133,6 +133,8 @@ def main(options: argparse.Namespace) -> int:
 def _renew(options: argparse.Namespace) -> None:
     """Renew the certificates of a federation, and print the further steps."""
     flags = [f"--{key}" for key, value in vars(options).items() if value is not None and value is not False]
+    if not options.tls:
+        flags.append("--no-tls")
     for word in (*options.overrides, *flags):
         if word not in ("--overrides", "--renew", "--folder", "--tls"):
             raise ConfigError(f"{word}: has no effect with --renew, which only renews certificates; leave it out")
@@ -147,7 +149,7 @@ def _federation_of(options: argparse.Namespace) -> _Federation:
     folder = options.folder or FOLDER
     if options.local is None and os.path.isfile(folder / SERVER_COMMANDS):
         warn_of_expiry(folder)
-        given = {"host": options.host, "port": options.port, "tls": options.tls or None}
+        given = {"host": options.host, "port": options.port, "tls": options.tls}
         return _Federation(folder, read_federation(folder, given, options.trust)["clients"], exists=True)
     return _Federation(folder, options.local, exists=False)
 

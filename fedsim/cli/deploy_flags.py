@@ -18,11 +18,11 @@ which key=value can change. If --folder has a federation already, the run is add
 
 EPILOG = """\
 examples:
-  fedsim deploy strategy=fedavg rounds=2 --local 2 --tls          everything on this machine, encrypted
-  fedsim deploy clients=2 --host server.example.org --tls         commands for three machines
-  fedsim deploy clients=2 --app my_app                            your Flower app
-  fedsim deploy runs/tuned --app . --tls                          a stored run, with the code of this folder
-  fedsim deploy runs/study --method FedAvg --tls                  a study's method, with its chosen values
+  fedsim deploy strategy=fedavg rounds=2 --local 2          everything on this machine
+  fedsim deploy clients=2 --host server.example.org         commands for three machines
+  fedsim deploy clients=2 --app my_app                      your Flower app
+  fedsim deploy runs/tuned --app .                          a stored run, with the code of this folder
+  fedsim deploy runs/study --method FedAvg                  a study's method, with its chosen values
 """
 
 
@@ -35,7 +35,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--method", metavar="LABEL", help="the method of the study, as its report names it")
     add("--trust", action="store_true", help="run the code that another user's run or federation names")
     add("--local", type=int, metavar="N", help="run on this machine, with N supernodes; each is a client")
-    add("--tls", action="store_true", help="encrypt connections, and accept only nodes with a key from this command")
+    tls = "encrypt connections, and accept only nodes with a key from this command (the default)"
+    add("--tls", action=argparse.BooleanOptionalAction, default=True, help=tls)
     add("--app", type=Path, metavar="DIR", help="folder with the code for the nodes, or with your Flower app")
     add(
         "--loader",

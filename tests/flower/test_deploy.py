@@ -57,7 +57,7 @@ def test_superlink_serves_everyone_encrypted_and_asks_nodes_who_they_are(
 
     for name, value in flower_commands.ENVIRONMENT.items():
         monkeypatch.setenv(name, value)
-    (given,) = of("fedsim superlink", printed(capsys, "clients=2", "--tls", "--host", "server.example.org"))
+    (given,) = of("fedsim superlink", printed(capsys, "clients=2", "--host", "server.example.org"))
     assert given[0] == "--largest-reply"
     assert int(given[1]) == 2**20 + 4 * (64 * 10 + 10)  # weights and biases for digits of 8x8
     options = _parse_args_run_superlink().parse_args(given[2:])
@@ -71,7 +71,7 @@ def test_superlink_serves_everyone_encrypted_and_asks_nodes_who_they_are(
 def test_superlink_for_this_machine_listens_on_loopback_only(capsys: pytest.CaptureFixture[str]) -> None:
     from flwr.superlink.cli.flower_superlink import _parse_args_run_superlink
 
-    (given,) = of("fedsim superlink", printed(capsys, "clients=2", "--port", "7777"))
+    (given,) = of("fedsim superlink", printed(capsys, "clients=2", "--port", "7777", "--no-tls"))
     options = _parse_args_run_superlink().parse_args(given[2:])
     assert (options.host, options.port, options.insecure, options.ssl_keyfile) == ("127.0.0.1", 7777, True, None)
     assert not options.enable_supernode_auth
@@ -82,7 +82,7 @@ def test_supernode_joins_with_its_part_of_the_data_and_its_key(capsys: pytest.Ca
     from flwr.common.config import parse_config_args
     from flwr.supernode.cli.flower_supernode import _parse_args_run_supernode
 
-    commands = of("fedsim supernode", printed(capsys, "clients=12", "--tls", "--host", "10.0.0.1", "--port", "99"))
+    commands = of("fedsim supernode", printed(capsys, "clients=12", "--host", "10.0.0.1", "--port", "99"))
     assert len(commands) == len(list(Path("deployment/nodes").glob("node-*.key"))) == 12
     for node, given in enumerate(commands):
         options = _parse_args_run_supernode().parse_args(given)
@@ -170,7 +170,7 @@ def test_the_commands_of_the_apps_readme(capsys: pytest.CaptureFixture[str], fol
     make, here, report, several = shell((ROOT / "experiments/flower_app/README.md").read_text())
     subprocess.run([sys.executable, *make[1:]], check=True)
     assert sorted(path.name for path in Path(make[2]).iterdir()) == ["0.csv", "1.csv", "server.csv"]
-    assert (here[:2], here[-3:], report[:2]) == (["fedsim", "deploy"], ["--local", "2", "--tls"], ["fedsim", "report"])
+    assert (here[:2], here[-2:], report[:2]) == (["fedsim", "deploy"], ["--local", "2"], ["fedsim", "report"])
     assert main(several[1:]) == 0
     printed = [shlex.split(line) for line in capsys.readouterr().out.splitlines() if line[:1] != "#"]
     (run,) = [words for words in printed if words[:2] == ["flwr", "run"]]

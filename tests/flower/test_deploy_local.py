@@ -150,7 +150,8 @@ def test_each_node_has_a_part_of_the_data_and_a_port_of_its_own(monkeypatch: pyt
     options = [dict(zip(each[:-1:2], each[1::2], strict=True)) for each in given]
     assert [each["--node-config"] for each in options] == [f"partition-id={n} num-partitions=2" for n in range(2)]
     assert len({each["--port"] for each in options} | {each["--superlink"].partition(":")[2] for each in options}) == 3
-    assert [each[-1] for each in given] == ["--insecure", "--insecure"]
+    assert [Path(each["--auth-supernode-private-key"]).name for each in options] == ["node-0.key", "node-1.key"]
+    assert not any("--insecure" in each for each in given)
 
 
 def test_what_the_server_refuses_is_bad_input(

@@ -151,10 +151,21 @@ def test_bad_input_with_a_run_is_one_line(capsys: pytest.CaptureFixture[str]) ->
     assert not Path("deployment").exists()
 
 
+def test_a_federation_without_tls_gets_a_further_run_only_with_the_flag(capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["deploy", "problem=least_squares", "clients=2"]
+    assert main([*words, "--no-tls"]) == 0
+    assert main(words) == main([*words, "--tls"]) == main(["deploy", "--renew", "--no-tls"]) == 2
+    errors = capsys.readouterr().err
+    assert (errors.count("or add --no-tls"), errors.count("--no-tls: has no effect with --renew")) == (2, 1)
+    assert not Path("deployment/run-2").exists()
+    assert main([*words, "--no-tls"]) == 0
+    assert Path("deployment/run-2/run.toml").exists()
+
+
 def test_a_further_run_leaves_the_federation_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["deploy", "problem=least_squares", "clients=2"]) == 0
     before = {path: path.read_bytes() for path in Path("deployment").rglob("*") if path.is_file()}
-    for wrong in ("--tls", "--port=1", "--host=localhost", "clients=3"):
+    for wrong in ("--no-tls", "--port=1", "--host=localhost", "clients=3"):
         assert main(["deploy", "problem=least_squares", wrong]) == 2
         assert f"fedsim: {wrong}: " in capsys.readouterr().err
     assert main(["deploy", "problem=least_squares", "rounds=9"]) == 0

@@ -84,7 +84,7 @@ def renew_server(folder: Path) -> None:
     """
     old = issued_by_fedsim(folder / "superlink.pem")
     if not old:
-        raise ConfigError(f"--folder={folder}: has no superlink.pem of fedsim; give the folder of fedsim deploy --tls")
+        raise ConfigError(f"--folder={folder}: has no superlink.pem of fedsim; give a federation that has TLS")
     hosts = [str(each.value) for each in old[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value]
     try:
         with tempfile.TemporaryDirectory(dir=folder) as temporary:  # so that a full disk leaves the old files

@@ -41,9 +41,11 @@ def read_federation(folder: Path, given: Mapping[str, Any], trust: bool) -> dict
         )
     found = {key: record.get(key) for key in ("host", "clients")}
     found |= {"port": dict(itertools.pairwise(words)).get("--port"), "tls": "--insecure" not in words}
+    if given["tls"] and not found["tls"]:
+        raise ConfigError(f"--folder={folder}: this federation has no TLS and no keys; give a new one, or add --no-tls")
     for key, value in given.items():
         if None not in (value, found[key]) and str(value) != str(found[key]):
-            flag, has = ("--tls", "no TLS") if key == "tls" else (f"--{key}={value}", found[key])
+            flag, has = ("--no-tls", "TLS") if key == "tls" else (f"--{key}={value}", found[key])
             raise ConfigError(f"{flag}: the federation in {folder} has {has}; for another one, give a new --folder")
     return found
 
