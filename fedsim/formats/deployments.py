@@ -40,6 +40,8 @@ def _from_2(values: dict[str, Any], path: Path) -> None:
             f"model: {override('initial', path / 'model.safetensors')}"
         )
     values["deployment"] |= values.pop("server")
+    if "tls" in values.get("launch", ()):  # --local, which gets a new federation at each start
+        values["launch"]["tls"] = True
     for settings in values.pop("since").values():
         for key, value in settings.items():
             group, _, name = key.rpartition(".")
