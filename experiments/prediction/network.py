@@ -94,10 +94,14 @@ def deploy(machines: Machines, nodes: list[int], arguments: Sequence[str], out: 
         superlink, second_terminal, *supernodes, run, _ = printed.split("\n\n")
         shells.superlink = shells.launch(Command("superlink", ["bash", "-c", superlink], folder))
         _wait_for(shells.superlink)
+        registration = shells.launch(Command("register", ["bash", "-ec", second_terminal], folder))
+        if registration.popen.wait():
+            raise registration.failure(registration.ending())
         for number, (lines, node, seconds) in enumerate(zip(supernodes, nodes, machines.sleep, strict=True)):
             words = [*_inside(node), "env", f"SECONDS_PER_STEP={seconds}", "bash", "-c", lines]
             shells.supernodes.append(shells.launch(Command(f"node {number}", words, folder)))
-        shells.run(Command("run", ["bash", "-c", f"{second_terminal}\n{run}"], folder), out.resolve())
+        exports = second_terminal.partition("\nflwr supernode register")[0]
+        shells.run(Command("run", ["bash", "-c", f"{exports}\n{run}"], folder), out.resolve())
 
 
 def _wait_for(superlink: Process) -> None:
