@@ -32,6 +32,8 @@ class Misfit(NamedTuple):
     kind: str
     column: str
     details: str
+    is_mostly_far: bool = False
+    """Whether over half the column's values are further from the range of the other data than its width."""
 
 
 class MisfitError(ConfigError):

@@ -45,6 +45,8 @@ _EXCLUDED = "excluded"
 _GROUP = "group"
 _NOT_NAMED = "not among the features"
 
+_Columns = tuple[Sequence[Feature], list[NDArray[Any]]]
+
 
 class ColumnsError(ConfigError):
     """Some columns cannot be features."""
@@ -104,7 +106,7 @@ class Conversion:
         inputs, values = (self._fitted if given is None else self._given)(tables, labels, split)
         findings = self._findings(tables, split, labels, inputs)
         values = _split_values(values, split)
-        ranges = self._ranges(train, inputs, values[0])
+        ranges = self._ranges(train, (inputs.features, values[0]), self._number_labels(train, labels, split.train))
         self._warn_of_unscaled(train, inputs, values, split.public_tests)
         for table in tables:
             table.keep(slice(0))
@@ -221,7 +223,14 @@ class Conversion:
         for table, each in zip(tables, values, strict=True):
             inputs = inputs.widened(table, each)
             table.misfits += far_values(table, features, each, self.encoding)
+            table.misfits += far_values(table, *self._number_labels(table, labels, slice(None)), self.encoding)
         return inputs, values
+
+    def _number_labels(self, table: Table, labels: list[Any], rows: Any) -> _Columns:
+        """Return the label columns of a regression as features, and their values in some rows."""
+        names = [each for each in labels if self.targets == "numbers" and not table.holds_lists(each)]
+        values = [table.numbers(each, self.roles.markers)[rows] for each in names]
+        return [Feature(str(each), "number") for each in names], values
 
     def _feature_columns(self, table: Table, labels: list[Any]) -> tuple[list[Any], dict[Any, str]]:
         """Return the columns of the features, and why each other one is left out."""
@@ -270,12 +279,12 @@ class Conversion:
             return findings
         return replace(findings, misfits=tuple(each for table in tables for each in table.misfits))
 
-    def _ranges(self, train: Table, inputs: TableInputs, values: list[NDArray[Any]]) -> dict[str, Any]:
-        """Return the entry of ``Encoding.inputs`` with the ranges of the features; a given encoding keeps its own."""
+    def _ranges(self, train: Table, features: _Columns, labels: _Columns) -> dict[str, Any]:
+        """Return the entry of ``Encoding.inputs`` with the ranges of the columns; a given encoding keeps its own."""
         if self.encoding is not None:
             return {}
         time = None if self.roles.time is None else str(train.find(self.roles.time))
-        return {RANGES: ranges_of(inputs.features, values, time)}
+        return {RANGES: ranges_of(*features, time) | ranges_of(*labels, time)}
 
     def _warn_of_unscaled(
         self, table: Table, inputs: TableInputs, values: list[list[NDArray[Any]]], public: list[int]

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from fedsim.data.encoding import Encoding
 from fedsim.data.findings import Misfit
 from fedsim.data.summary import listed, shown
-from fedsim.data.tables.features import Feature
-from fedsim.data.tables.settings import RANGES
+from fedsim.data.tables.features import Feature, numbers_with_gaps
+from fedsim.data.tables.settings import RANGES, as_list
 from fedsim.data.tables.table import Table
 
 
@@ -34,15 +34,15 @@ def ranges_of(features: Sequence[Feature], values: Sequence[NDArray[Any]], time:
     return ranges
 
 
-def _known_ranges(features: Sequence[Feature], encoding: Encoding) -> dict[str, tuple[float, float]]:
+def _known_ranges(encoding: Encoding) -> dict[str, tuple[float, float]]:
     """Return the saved ranges; for a private or an earlier run, three deviations around the mean if it has these."""
     with suppress(AttributeError, TypeError, ValueError):  # they may come from a damaged file
         if RANGES in encoding.inputs:
             return {name: (float(low), float(high)) for name, (low, high) in encoding.inputs[RANGES].items()}
-    if encoding.scaling != "features" or len(encoding.moments or ()) != sum(each.width for each in features):
-        return {}
-    starts = np.cumsum([0, *(each.width for each in features)])
-    moments = {each.name: (encoding.moments or ())[at] for each, at in zip(features, starts, strict=False)}
+    moments = dict(zip(as_list(encoding.inputs.get("label")), encoding.target_moments or (), strict=False))
+    names = [each["name"] for each in encoding.inputs["columns"] for _ in range(each.get("width", 1))]
+    if encoding.scaling == "features" and len(encoding.moments or ()) == len(names):
+        moments |= zip(names, encoding.moments or (), strict=True)
     return {name: (mean - 3 * deviation, mean + 3 * deviation) for name, (mean, deviation) in moments.items()}
 
 
@@ -64,19 +64,25 @@ def far_values(
 
     A single value is far if its distance from the range is more than twice the width of the range.
     """
-    ranges, lines = _known_ranges(features, encoding), {}
+    ranges, found = _known_ranges(encoding), []
     for feature, column in zip(features, values, strict=True):
         if feature.kind != "number" or feature.name not in ranges:
             continue
         low, high = ranges[feature.name]
         distance = np.maximum(low - column.astype(np.float64), column.astype(np.float64) - high)
         is_far = distance > 2 * (high - low)
-        if (distance > (high - low) / 4).mean() > 0.5 or (len(column) >= 5 and (distance > 0).mean() >= 0.8):
+        given = len(column)
+        if feature.fill is not None:
+            given -= int(np.isnan(numbers_with_gaps(table, feature, encoding.inputs["missing"])).sum())
+        is_mostly_far = bool(high > low and (distance > high - low).sum() > given / 2 > 0)
+        is_shifted = (distance > (high - low) / 4).mean() > 0.5 or (len(column) >= 5 and (distance > 0).mean() >= 0.8)
+        if is_mostly_far or is_shifted:
             is_far = distance > 0
         if is_far.any():
-            lines[feature.name] = (
+            details = (
                 f"column {shown(feature.name)} is far outside the training range ({low:g} to {high:g}) in "
                 f"{is_far.sum():,} of {len(column):,} rows, such as {float(column[is_far][0]):g} in "
                 f"{table.place(is_far)}; check its unit"
             )
-    return [Misfit("range", name, line) for name, line in lines.items()]
+            found.append(Misfit("range", feature.name, details, is_mostly_far))
+    return found
