@@ -11,7 +11,7 @@ import glob
 import os
 import sys
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +19,12 @@ import tomli_w
 from pathspec import GitIgnoreSpec
 
 from fedsim.core.errors import ConfigError, one_line, warn_once
-from fedsim.core.introspection import is_user_code
+from fedsim.core.introspection import is_fedsim, is_user_code
 from fedsim.core.outputs import OUTPUT_LIST
 from fedsim.flower import internals
 from fedsim.flower.launch.commands import APP_PROJECT, check_app
 from fedsim.flower.launch.ignored_files import IgnoredFiles
-from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.messages import LOADER_KEY, DeploymentConfig
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import named_code, sections
 from fedsim.runs.provenance.code.imported_files import imported_files
@@ -40,8 +40,9 @@ LISTED = "files"
 _MARKERS = (MARKER, OUTPUT_LIST, "multirun.yaml", "home/config.toml", "pyvenv.cfg", "conda-meta")
 """What the folder of a run, a report or study, a sweep, a federation or a Python environment contains."""
 
-_CODE = ("*.py", "/LICENSE", "/LICENSE.md")
-_TEXTS = ("*.toml", "*.md", "*.yaml", "*.yml", "*.json")
+_PATTERNS = ("fab-include", "fab-exclude")
+_LICENCE = ("/LICENSE", "/LICENSE.md")
+_TEXTS = ("*.py", "*.toml", "*.md", "*.yaml", "*.yml", "*.json")
 
 
 def app_files(app: Path | None, run: DeploymentConfig) -> dict[str, bytes]:
@@ -53,11 +54,14 @@ def app_files(app: Path | None, run: DeploymentConfig) -> dict[str, bytes]:
         ConfigError: if a file cannot be read.
     """
     project = read_project(app)
+    settings = project["tool"]["flwr"]["app"]
     # They are applied here, and Flower rejects a pattern that matches no file of the copy.
-    include, exclude = (project["tool"]["flwr"]["app"].pop(key, []) for key in ("fab-include", "fab-exclude"))
+    include, exclude = (settings.pop(key, []) for key in _PATTERNS)
+    entries = run.loader, settings["config"][LOADER_KEY], *settings["components"].values()
     ignored_in = functools.cache(IgnoredFiles)
     try:
-        files = {} if app is None else _chosen(app.resolve(), include, exclude, _data_paths(run))
+        needed = named_files(run.config, app, [str(each).partition(":")[0] for each in entries if each])
+        files = {} if app is None else _chosen(app.resolve(), needed, include, exclude, _data_paths(run))
         for name, path in named_files(run.config, app).items():
             if app is None or not (app / name).exists() or (name not in files and path.is_symlink()):
                 if _is_ignored(name, path, ignored_in):
@@ -92,28 +96,32 @@ def read_project(app: Path | None) -> dict[str, Any]:
     Raises:
         ConfigError: if the file is damaged, or its app cannot run fedsim.
     """
+    project = tomllib.loads(APP_PROJECT)
     if app is None or (app.is_dir() and not (app / PROJECT).exists()):
-        return tomllib.loads(APP_PROJECT)
+        return project
     try:
-        if "flwr" not in tomllib.loads((app / PROJECT).read_text()).get("tool", {}):
-            return tomllib.loads(APP_PROJECT)
-    except (OSError, ValueError, TypeError):
-        pass  # `check_app` has the message
-    project = tomllib.loads((check_app(app) / PROJECT).read_text())
-    for key in ("fab-include", "fab-exclude"):
+        given = tomllib.loads((app / PROJECT).read_text()).get("tool", {}).get("flwr", {}).get("app", {})
+    except (OSError, ValueError, AttributeError):
+        given = None  # `check_app` has the message
+    if isinstance(given, dict) and given.keys() <= set(_PATTERNS):
+        project["tool"]["flwr"]["app"] |= given
+    else:
+        project = tomllib.loads((check_app(app) / PROJECT).read_text())
+    for key in _PATTERNS:
         patterns = project["tool"]["flwr"]["app"].get(key, [])
         if not isinstance(patterns, list) or not all(isinstance(each, str) for each in patterns):
             raise ConfigError(f'--app={app}: {key}={patterns}: must be a list of patterns, such as ["*.py"]')
     return project
 
 
-def named_files(config: Mapping[str, Any], app: Path | None) -> dict[str, Path]:
-    """Return the user's files that a configuration names, and those that they import. None of them is run."""
+def named_files(config: Mapping[str, Any], app: Path | None, modules: Iterable[str] = ()) -> dict[str, Path]:
+    """Return the user's files that a configuration or ``modules`` name, and those that they import. None is run."""
     roots = [Path(each).absolute() for each in (*sys.path, ".")]
     if app:
         roots.insert(0, app.absolute())
     found: dict[str, Path] = {}
-    for words in (dotted.split(".")[:-1] for _, dotted in named_code(config) if not dotted.startswith("fedsim.")):
+    modules = [*modules, *(dotted.rpartition(".")[0] for _, dotted in named_code(config))]
+    for words in (each.split(".") for each in modules if not is_fedsim(each)):
         names = [f"{'/'.join(words[: end + 1])}/__init__.py" for end in range(len(words))] + [f"{'/'.join(words)}.py"]
         root = next((each for each in roots if any(os.path.isfile(each / name) for name in names[-2:])), None)
         for name in names:
@@ -128,34 +136,24 @@ def _is_ignored(name: str, path: Path, ignored_in: Callable[[Path], IgnoredFiles
     return root / name in ignored_in(root) or target in ignored_in(root if root in target.parents else target.parent)
 
 
-def _chosen(app: Path, include: list[str], exclude: list[str], data: set[Path]) -> dict[str, Path]:
-    """Return the files of the user's folder that travel, given the patterns of its ``pyproject.toml``."""
-    # Any text in the folder in which the user works may be data or a key. A folder apart was filled for the nodes.
-    default = _CODE if Path.cwd().is_relative_to(app) else _CODE + _TEXTS
+def _chosen(
+    app: Path, needed: Container[str], include: list[str], exclude: list[str], data: set[Path]
+) -> dict[str, Path]:
+    """Return the files of the user's folder that travel: the ``needed`` modules, and those of its patterns."""
+    # Any file in the folder in which the user works may have data or a key. A folder apart was filled for the nodes.
+    default = _LICENCE if Path.cwd().is_relative_to(app) else _LICENCE + _TEXTS
     patterns = include or default, internals.APP_FILES, internals.NO_APP_FILES, exclude
     try:
         wanted, possible, *unwanted = map(GitIgnoreSpec.from_lines, patterns)
     except ValueError as error:
         raise ConfigError(f"--app={app}: {error}; correct it in {PROJECT}") from None
-    files, undeclared, ignored = {}, [], IgnoredFiles(app)
+    files, ignored = {}, IgnoredFiles(app)
     for path in _files_below(app):
         name = path.relative_to(app).as_posix()
         is_data = path.suffix != ".py" and not data.isdisjoint([path, *path.parents])
-        if possible.match_file(name) and not is_data and not any(each.match_file(name) for each in unwanted):
-            if path in ignored:
-                continue
-            if wanted.match_file(name):
-                files[name] = path
-            elif not (include or name.startswith("conf/") or path.suffix == ".md"):
-                undeclared.append(name)
-    if undeclared and (app / PROJECT).exists():  # Flower itself would send them
-        examples = ", ".join(undeclared[:3])
-        if len(undeclared) > 3:
-            examples += ", ..."
-        warn_once(
-            f"--app: {examples}: not sent to the nodes; if your code "
-            f'reads such a file, list it and "*.py" in fab-include of {PROJECT}'
-        )
+        is_allowed = possible.match_file(name) and not is_data and not any(each.match_file(name) for each in unwanted)
+        if is_allowed and (name in needed or wanted.match_file(name)) and path not in ignored:
+            files[name] = path
     return files
 
 
