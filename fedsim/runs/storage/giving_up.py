@@ -7,7 +7,7 @@ import itertools
 import json
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -31,7 +31,7 @@ from fedsim.runs.trained.saved_encoding import ENCODING_FILE
 from fedsim.simulation.engine import Simulation
 
 
-def give_up(sim: Simulation, path: Path, config: Mapping[str, Any], reason: str) -> NoReturn:
+def give_up(sim: Simulation, path: Path, config: Mapping[str, Any], reason: str, flags: Sequence[str] = ()) -> NoReturn:
     """Write the model of the last checkpoint to a folder beside a run, whose own files stay as they are.
 
     Args:
@@ -39,24 +39,30 @@ def give_up(sim: Simulation, path: Path, config: Mapping[str, Any], reason: str)
         path: the run directory.
         config: the settings with which it would go on.
         reason: why it cannot go on.
+        flags: further words of the command that starts a new deployment.
 
     Raises:
         ConfigError: always, with the reason and the command that starts a new run from the model.
     """
     refusal = f"{shown(path)}: cannot go on, because {reason}"
     with contextlib.closing(RunDirectory.reopen(path)) as directory:
-        stopped, checkpoints = load_continuable(path), checkpoint_folder(path, sim)
+        checkpoints = checkpoint_folder(path, sim)
         if (saved := checkpoints.newest()) is None:
             raise ConfigError(f"{refusal}; it has no checkpoint, so start it again with another out")
         if saved["state"]["current"].shape != sim.current.shape:
             raise ConfigError(f"{refusal}; its model does not fit the present data, so resume it with its own")
         restore(sim, saved, directory, checkpoints, has_changed=True)
-    folder = _free_folder(directory.path, "model")
+    write_out(sim, directory.path, config, refusal, flags)
+
+
+def write_out(sim: Simulation, path: Path, config: Mapping[str, Any], refusal: str, flags: Sequence[str]) -> NoReturn:
+    """As :func:`give_up`, for the present model of ``sim``. The error begins with ``refusal``."""
+    stopped, folder = load_continuable(path), _free_folder(path, "model")
     try:
         _write_folder(folder, sim, stopped, config)
     except (OSError, FedsimError) as error:
         raise ConfigError(f"{refusal}; its model cannot be written to {shown(folder)} ({error})") from None
-    command = _command(folder, _free_folder(directory.path, "continued"), config, stopped)
+    command = " ".join([_command(folder, _free_folder(path, "continued"), config, stopped), *flags])
     raise ConfigError(f"{refusal}; its model is in {shown(folder)}, and a new run starts from it with: {command}")
 
 
