@@ -24,6 +24,7 @@ import json
 import secrets
 import sys
 import time
+import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -43,14 +44,15 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.special_cases import NOT_STRICT
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
-from fedsim.flower.checks.node_code import code_hashes
+from fedsim.flower.checks.node_code import first_hashes
 from fedsim.flower.checks.node_version import check_server_version
-from fedsim.flower.checks.site_checks import FINDINGS, findings_record, may_share
+from fedsim.flower.checks.site_checks import FINDINGS, findings_record, may_quote_data, may_share, without_values
 from fedsim.flower.internals import ErrorCode
 from fedsim.flower.launch.app_files import use_named_code
 from fedsim.flower.messages import (
     CASES,
     CODE,
+    CONFIG_KEY,
     HELD_OUT,
     LOADER_KEY,
     LOSS,
@@ -58,7 +60,6 @@ from fedsim.flower.messages import (
     NUMBERS,
     SAMPLES,
     ClientOffer,
-    DeploymentConfig,
     MessageError,
     NodeDescription,
     TaskReport,
@@ -114,10 +115,16 @@ def _reply(message: Message, context: Context, handle: Callable[[RecordDict, Con
     use_named_code()
     try:
         return Message(handle(content_of(message), context), reply_to=message)
-    except FedsimError as error:
+    except Exception as error:
+        reported = error
+        if may_quote_data(error) and has_local_data(context):
+            details = str(error) if isinstance(error, FedsimError) else traceback.format_exc()
+            reported = without_values(details, f"{type(error.__cause__ or error).__name__} at a site with its own data")
+        if not isinstance(reported, FedsimError):
+            raise
         if frames := user_traceback(error):  # folders and source lines stay at the node
-            print(f"{frames}fedsim: {error}", file=sys.stderr, flush=True)
-        return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, with_place(str(error), error)), reply_to=message)
+            print(f"{frames}fedsim: {reported}", file=sys.stderr, flush=True)
+        return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, with_place(str(reported), error)), reply_to=message)
 
 
 def _describe_node(content: RecordDict, context: Context) -> RecordDict:
@@ -160,7 +167,7 @@ def _describe_node(content: RecordDict, context: Context) -> RecordDict:
         description = replace(description, seconds_per_gradient=seconds_per_gradient(learner, client))
         with suppress(Exception):  # the run does not need these rules, which a problem or a device may fail on
             reply[STEP_TIMES] = ConfigRecord({**time_terms(learner, client)})
-    reply[CODE] = ConfigRecord({**code_hashes(DeploymentConfig.parse(context.run_config).config)})
+    reply[CODE] = ConfigRecord({**first_hashes(context.node_id, str(context.run_config[CONFIG_KEY]))})
     reply["description"] = description.pack()
     return reply
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -240,22 +239,3 @@ def test_a_run_whose_tasks_all_fail_ends_with_their_error(tmp_path, strategy, go
     grid.tamper = tamper
     with pytest.raises(fedsim.SimulationError, match="CUDA out of memory"):
         deployed(grid)
-
-
-def test_a_site_with_another_version_of_an_imported_file_is_named(tmp_path, monkeypatch, caplog):
-    code = "import site_rate\nfrom fedsim.strategies.fedavg import FedAvg\nclass Own(FedAvg): ...\n"
-    (tmp_path / "site_method.py").write_text(code)
-    (tmp_path / "site_rate.py").write_text("RATE = 1\n")
-    monkeypatch.syspath_prepend(tmp_path)
-
-    def app(message, context):
-        copies = b"RATE = 1\n", b"RATE = 1\r\n", b"RATE = 2\n"
-        (tmp_path / "site_rate.py").write_bytes(copies[context.node_config["partition-id"]])
-        assert message.metadata.message_type != TRAIN or "another version" in caplog.text
-        return client_app.app(message, context)
-
-    grid = grid_of(tmp_path, "strategy._target_=site_method.Own")
-    grid.client_app = app
-    assert deployed(grid).summary["updates"] == 6
-    del sys.modules["site_method"], sys.modules["site_rate"]
-    assert re.findall(r"client (\d) has another version of (\S+)", caplog.text) == [("2", "site_rate.py")]

@@ -121,7 +121,7 @@ def test_a_federation_serves_two_runs_with_a_late_site_an_outage_another_unit_an
         assert expected[2] < 0.5 < expected[0]
 
         # The updates of this model are above the superlink's --largest-reply.
-        required = "deployment.min_sites=3 deployment.outage_seconds=300"
+        required = "deployment.min_sites=3 deployment.outage_seconds=300 deployment.allow_far_values=true"
         typed(machines, f"{DEPLOY} model.width=50000 local.lr=0.000001 rounds=2 {required} out=second")
         write_table(sites[0] / "own/train.csv", 100, unit=88.4)
         (sites[1] / "hold").touch()

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import numpy as np
+import pandas as pd
 import pytest
 from flwr.app import ConfigRecord
 from support.grids import deployed, grid_of, killed
 from support.sites import give, site_table, sites_grid
 
+from fedsim.core.errors import ConfigError
+from fedsim.data.files import TableFile
 from fedsim.flower.messages import DESCRIBE
+from fedsim.flower.node.node_data import read_node_data
 from fedsim.report import make_report
+from fedsim.runs.preparation.example_files import TABLE
 
 PRIVATE = "privacy=examples", "privacy.noise_multiplier=1", "local.batch_size=10"
 
@@ -18,13 +25,14 @@ def table_of(site, rows=60):
     return site_table(site, rows).assign(smoker=np.resize(["yes", "no"], rows))
 
 
-def grid_with(folder, last, *overrides):
+def grid_with(folder, last, *overrides, allows=True):
     """Three sites, of which the last one has this table. ``grid.replies`` collects the nodes' plain values."""
     grid = sites_grid(folder, "data.scaling=features", "data.fill=median", "local.steps=1", *overrides)
     table_of(9, 200).to_csv(folder / "server.csv", index=False)
     for site, table in enumerate([table_of(0), table_of(1), last]):
         give(grid, site, table)
     grid.replies = []
+    grid.nodes[1002].config["allow-far-values"] = allows
 
     def record(asked, reply):
         grid.replies.append(reply.error.reason if reply.has_error() else str(reply.content.get("findings")))
@@ -120,6 +128,70 @@ def test_the_clinics_of_the_hospital_guide_have_no_finding_and_a_table_by_site(t
     assert sites.frame.value.tolist() == run.clients["auc" if part == "test" else "val_auc"].tolist()
     assert f"own {part} rows" in sites.tables[0].heading
     assert "fold" not in str(sites.tables[0])
+
+
+def trained(run):
+    return set(run.events.query("outcome == 'applied'")["client"])
+
+
+@pytest.mark.parametrize("more", [(), PRIVATE])
+def test_a_site_with_another_unit_is_rejected_with_the_remedy(tmp_path, capsys, more):
+    grid = grid_with(tmp_path, table_of(2).assign(v=7654.5), "rounds=1", *more, allows=False)
+    run = deployed(grid)
+    assert trained(run) == {0, 1}
+    assert "allow-far-values=true" in (run.path / "run.log").read_text()
+    assert ("column v" in str(grid.replies)) == (not more)
+    assert "7654.5" in capsys.readouterr().err
+    assert "7654.5" not in str(grid.replies)
+
+
+def test_a_file_that_gets_another_unit_during_the_run_is_not_trained_on(tmp_path):
+    grid = grid_with(tmp_path, table_of(2), "rounds=3", allows=False)
+    grid.clock.later(2.5, lambda: give(grid, 2, table_of(2, 61).assign(v=7654.5)))
+    assert deployed(grid).events.query("client == 2")["outcome"].tolist()[:3] == ["applied", "failed", "failed"]
+
+
+def test_the_deployment_may_allow_far_values_at_all_sites(tmp_path):
+    grid = sites_grid(tmp_path, "rounds=1", allow_far_values=True)
+    give(grid, 2, site_table(2).assign(v=7654.5))
+    assert trained(deployed(grid)) == {0, 1, 2}
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+@pytest.mark.parametrize(
+    ("column", "values", "is_rejected"),
+    [
+        ("x", [99] * 6 + [5] * 4, True),
+        ("x", [-99] * 10, True),
+        ("x", [99] * 5 + [5] * 5, False),
+        ("x", [19.9] * 10, False),
+        ("x", [99] * 3 + [None] * 7, True),
+        ("constant", [99] * 10, False),
+        ("visit", [999] * 10, False),
+        ("day", ["2090-01-01"] * 10, False),
+    ],
+)
+def test_which_columns_reject_a_site(tmp_path, column, values, is_rejected, has_ranges):
+    rows = np.arange(40)
+    server = pd.DataFrame({"x": rows % 11, "constant": 3, "visit": rows, "label": rows % 2})
+    server["day"] = pd.date_range("2020-01-01", periods=40)
+    server.to_csv(tmp_path / "server.csv", index=False)
+    server[:10].assign(**{column: values}).to_csv(tmp_path / "site.csv", index=False)
+    settings = {"label": "label", "time": "visit", "fill": "median", "scaling": "features"}
+    settings["features"] = ["x", "constant", "visit", "day"]
+    encoding = TableFile(str(tmp_path / "server.csv"), **settings).load().encoding
+    if not has_ranges:  # as in a private run
+        del encoding.inputs["ranges"]
+    with pytest.raises(ConfigError, match="column x are far") if is_rejected else nullcontext():
+        data = read_node_data(str(tmp_path / "site.csv"), {"_target_": TABLE, **settings}, encoding, {}, False)
+        assert len(data.train_y) == 10
+
+
+@pytest.mark.parametrize("more", [(), PRIVATE])
+def test_the_target_of_a_regression_is_a_column_too(tmp_path, more):
+    grid = sites_grid(tmp_path, "problem=regression", "data.label=v", "rounds=1", "local.lr=0.01", *more)
+    give(grid, 2, site_table(2).assign(v=lambda table: 1000 * table.v))
+    assert trained(deployed(grid)) == {0, 1}
 
 
 def test_an_empty_column_is_a_finding(tmp_path):

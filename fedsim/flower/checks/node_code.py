@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
-import logging
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,11 +11,10 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from fedsim.flower.messages import CODE
+from fedsim.flower.launch.app_files import LISTED, NAMED_CODE
+from fedsim.flower.messages import CODE, CONFIG_KEY, DeploymentConfig, MessageError
 from fedsim.runs.parts import named_code
-from fedsim.runs.provenance.code.imported_files import loaded_files
-
-logger = logging.getLogger("fedsim")
+from fedsim.runs.provenance.code.imported_files import file_named, loaded_files
 
 
 def code_hashes(config: Mapping[str, Any]) -> dict[str, str]:
@@ -25,15 +24,38 @@ def code_hashes(config: Mapping[str, Any]) -> dict[str, str]:
         while name and name not in sys.modules:
             name = name.rpartition(".")[0]
         files |= loaded_files(name)
+    for name, beside_importer in files.items():  # a machine's own copy comes first
+        loaded = getattr(sys.modules.get(_module_of(name)), "__file__", None)
+        files[name] = Path(loaded or file_named(name) or beside_importer)
     # Git may change the ends of lines on another system.
     return {name: hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest() for name, path in files.items()}
 
 
-def warn_of_other_code(own: Mapping[str, str], client: int, content: RecordDict) -> None:
-    """Name the files whose hashes in a node's description are not ``own``. A node does not load all of the server's."""
+@functools.lru_cache
+def first_hashes(node: int, settings: str) -> dict[str, str]:
+    """Return :func:`code_hashes` as at a node's first call, because its modules stay loaded if their files change."""
+    return code_hashes(DeploymentConfig.parse({CONFIG_KEY: settings}).config)
+
+
+def check_code(own: Mapping[str, str], run: DeploymentConfig, content: RecordDict) -> None:
+    """Reject a node whose description has other hashes than ``own``. A node does not load all of the server's files."""
     of_node = content.config_records.get(CODE, ConfigRecord())
-    if names := sorted(name for name, digest in own.items() if of_node.get(name, digest) != digest):
-        logger.warning(
-            "client %d has another version of %s than the server, and trains with it; give its node the server's code",
-            client, ", ".join(names),
-        )  # fmt: skip
+    names = sorted(name for name, digest in own.items() if of_node.get(name, digest) != digest)
+    if wrong := [name for name in names if not _may_differ(name, run)]:
+        raise MessageError(
+            f"it has another version of {', '.join(wrong)} than the server; remove or replace the site's copy, and "
+            "restart its supernode"
+        )
+
+
+def _may_differ(name: str, run: DeploymentConfig) -> bool:
+    """Return whether a file is the loader or is kept out of the app, unless the settings name it."""
+    module = _module_of(name)
+    if any(dotted.startswith(f"{module}.") for _, dotted in named_code(run.config)):
+        return False
+    is_sent = not {name, f"{NAMED_CODE}/{name}"}.isdisjoint(run.launch.get(LISTED, [name]))
+    return module == run.loader.partition(":")[0] or not is_sent
+
+
+def _module_of(name: str) -> str:
+    return name.removesuffix(".py").removesuffix("/__init__").replace("/", ".")

@@ -1,23 +1,25 @@
-"""The check of a site's table against the run's encoding: what the node sends, and what the server makes of it.
+"""The check of a site's data against the run's encoding: what the node sends, and what the server makes of it.
 
-The checks are those of ``fedsim predict``. Their messages quote values, so they stay in the node's output. The server
-only gets the kinds of findings, and names of columns that it has sent itself.
+The checks are those of ``fedsim predict``. Their messages quote values, so they stay in the node's output, as do other
+errors. The server only gets their kinds, and names of columns that it has sent itself.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
 from fedsim.core.checks import check_bool, plain_name
-from fedsim.core.errors import ConfigError
+from fedsim.core.errors import CodeError, ConfigError
+from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
-from fedsim.data.findings import MISFITS, Misfit, MisfitError
+from fedsim.data.findings import MISFITS, Misfit
 from fedsim.data.summary import listed
 from fedsim.data.tables.settings import as_list
+from fedsim.flower.messages import MessageError
 from fedsim.problems import Problem
 
 FINDINGS = "findings"
@@ -26,10 +28,23 @@ FINDINGS = "findings"
 SHARE = "share-findings"
 """The setting by which a node sends its findings in a private run."""
 
+ALLOW = "allow-far-values"
+"""The setting by which a node joins although a column of its table is far from the server's range."""
+
 UNCHECKED = {
     "loader": "they come from a loader or a reader of your own",
     "private": f"in a private run, findings stay in the node's output, unless its --node-config has {SHARE}=true",
 }
+
+
+class SiteError(ConfigError):
+    """A node cannot train. The message quotes nothing of its data, so the server may get it."""
+
+
+def may_quote_data(error: Exception) -> bool:
+    """Return False for the errors of a node whose messages are known to have no file name and no value of its data."""
+    is_missing_code = isinstance(error, CodeError) and error.__cause__ is None
+    return not (is_missing_code or isinstance(error, (MessageError, SiteError)))
 
 
 def may_share(is_private: bool, node_config: Mapping[str, Any]) -> bool:
@@ -49,13 +64,27 @@ def findings_record(problem: Problem, has_loader: bool, shares: bool) -> ConfigR
     return ConfigRecord(columns if shares else {"unchecked": "private"})
 
 
-def without_values(error: ConfigError, path: str, encoding: Encoding, shares: bool) -> ConfigError:
-    """Print why a node cannot read its table, and return an error for the server that quotes nothing of the file."""
-    print(f"fedsim: {error}", file=sys.stderr, flush=True)
-    misfit = error.misfit if isinstance(error, MisfitError) and shares else Misfit("", "", "")
-    columns = [each for each in _columns(encoding) if plain_name(each) == plain_name(misfit.column)]
-    what = _line(misfit.kind, columns[:1]) if misfit.kind and columns else "it does not fit the run's data"
-    return ConfigError(f"data={path}: {what}; the node's output has the details")
+def check_units(data: Dataset, time: Any, encoding: Encoding, node_config: Mapping[str, Any], shares: bool) -> None:
+    """Reject a table with a column other than ``time`` that seems to have another unit, unless the node allows it."""
+    misfits = getattr(data.findings, "misfits", None) or ()
+    far = [each for each in misfits if each.is_mostly_far and plain_name(each.column) != plain_name(time or "")]
+    if not check_bool(ALLOW, node_config.get(ALLOW, False)) and far:
+        what = named_misfits(far, encoding, shares) if shares else MISFITS["range"].format("a column")
+        remedy = f"or if the site differs, add {ALLOW}=true to its --node-config (--local: deployment.allow_far_values)"
+        raise without_values("; ".join(each.details for each in far), f"{what}, {remedy}")
+
+
+def named_misfits(misfits: Sequence[Misfit], encoding: Encoding, shares: bool) -> str:
+    """Return a line for the server about misfits of one kind. It names columns only if the node ``shares`` them."""
+    names = {plain_name(each.column) for each in misfits}
+    columns = [each for each in _columns(encoding) if plain_name(each) in names]
+    return _line(misfits[0].kind, columns) if shares and columns else "its table does not fit the run's data"
+
+
+def without_values(details: str, summary: str) -> SiteError:
+    """Print why a node cannot use its data, and return an error for the server with only the summary."""
+    print(f"fedsim: {details}", file=sys.stderr, flush=True)
+    return SiteError(f"{summary}; the node's output has the details")
 
 
 def received_findings(description: RecordDict, encoding: Encoding) -> tuple[list[str], str]:

@@ -16,34 +16,33 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.configuration.constructors import build
-from fedsim.core.errors import ConfigError
 from fedsim.data.batches import Inputs
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples, hashable
+from fedsim.data.findings import MisfitError
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import DisjointSpread
-from fedsim.flower.checks.site_checks import without_values
+from fedsim.flower.checks.site_checks import check_units, may_share, named_misfits, without_values
 from fedsim.problems.client_split import HELD_OUT_PARTS, ClientSplit
 from fedsim.problems.held_out import evaluated_sizes
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.preparation.example_files import read_examples
 
 
-def read_node_data(path: str, configured: Mapping[str, Any], encoding: Encoding, shares: bool = True) -> Dataset:
-    """Return the examples at a path of this machine; other arguments and errors as in :func:`read_examples`.
-
-    Errors go to the server. Those about a table name a column at most, and only if the node ``shares`` its findings.
-    """
-    file = Path(path).expanduser()
+def read_node_data(
+    path: str, configured: Mapping[str, Any], encoding: Encoding, node_config: Mapping[str, Any], is_private: bool
+) -> Dataset:
+    """Return the checked examples at a path of this machine; the next arguments are those of :func:`read_examples`."""
+    file, shares = Path(path).expanduser(), may_share(is_private, node_config)
     if not file.exists():
-        raise ConfigError(f"data={path}: this node has no such file or folder")
+        raise without_values(f"data={path}: no such file or folder", "data: this node has no such file or folder")
     try:
-        return read_examples(file, configured, encoding, build)
-    except ConfigError as error:
-        if encoding.inputs["kind"] not in ("table", "texts"):
-            raise
-        raise without_values(error, path, encoding, shares) from None
+        data = read_examples(file, configured, encoding, build)
+    except MisfitError as error:
+        raise without_values(str(error), named_misfits([error.misfit], encoding, shares)) from None
+    check_units(data, configured.get("time"), encoding, node_config, shares)
+    return data
 
 
 def scaled_as_server(data: Dataset, configured: Mapping[str, Any], server: Encoding) -> Dataset:
