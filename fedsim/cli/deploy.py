@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from fedsim.cli.deploy_flags import PORT
-from fedsim.cli.deploy_source import ONE_RUN, settings_of, trusted_run, warn_of_changed_code
+from fedsim.cli.deploy_source import ONE_RUN, keep_node_data, settings_of, trusted_run, warn_of_changed_code
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.overrides import warn_of_repeated_keys
@@ -94,6 +94,8 @@ def main(options: argparse.Namespace) -> int:
     if "strategy=flower" in overrides:
         raise ConfigError("strategy=flower: simulates a Flower app; to deploy the app itself, use Flower: flwr run DIR")
     require_supported()
+    if run is not None:
+        keep_node_data(run, options)
     app_settings = read_project(options.app)["tool"]["flwr"]["app"]["config"]
     _check_flags(options)
     federation = _federation_of(options)
@@ -173,10 +175,10 @@ def _check_clients(config: Mapping[str, Any], federation: _Federation) -> None:
 
 def _launch_settings(options: argparse.Namespace, federation: _Federation, reply_bytes: int) -> dict[str, Any]:
     """Return how the processes of a deployment are started, which a resume repeats."""
-    launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes}
+    launch: dict[str, Any] = {"app": options.app and str(options.app), "reply_bytes": reply_bytes, "tls": options.tls}
     if options.local is None:
         return launch | {"folder": str(federation.folder.absolute())}
-    return launch | {"nodes": federation.nodes, "tls": options.tls}
+    return launch | {"nodes": federation.nodes}
 
 
 def _check_flags(options: argparse.Namespace) -> None:
@@ -239,8 +241,6 @@ def _warn_of_differences(run: Run, deployed: DeploymentConfig, app: Path | None)
     warn_of_changed_code(run, app)
     if (clients := deployed.config["clients"]) != run.config.get("clients"):
         warn_once(f"clients={clients}: the settings of {run.path} were made for {run.config.get('clients')} clients")
-    if run.manifest.get("clock") == "wall" and not (deployed.loader or deployed.settings.node_data):
-        warn_once(f"{run.path}: a run does not store --app, --loader and deployment.*; give them again if it had any")
 
 
 def deployment_settings(words: Sequence[str], before: DeploymentSettings | None = None) -> DeploymentSettings:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import hashlib
 import json
 from collections.abc import Sequence
@@ -19,10 +20,12 @@ from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
 from fedsim.core.files import read_yaml
 from fedsim.flower.launch.app_files import named_files
+from fedsim.flower.messages import NODE_DATA
 from fedsim.runs import Run, load, preset_values
 from fedsim.runs.grouping.stored_study import StoredStudy
 from fedsim.runs.limits import DEFAULT_ROUNDS
 from fedsim.runs.parts import sections
+from fedsim.runs.site_records import site_records
 from fedsim.runs.trust import has_signed_settings, is_trusted
 
 ONE_RUN = "and a deployment is one run"
@@ -52,6 +55,24 @@ def trusted_run(path: Path, method: str | None, trust: bool) -> Run:
     if not (trust or is_trusted(path) or has_signed_settings(signed, run.manifest)):
         reject_foreign_code(path, run.config)
     return run
+
+
+def keep_node_data(run: Run, options: argparse.Namespace) -> None:
+    """Add a stored deployment's ``deployment.node_data``, or its loader and app, to a command that names neither."""
+    if options.loader is not None or any(each.startswith("deployment.node_data=") for each in options.overrides):
+        return
+    record = run.manifest.get(NODE_DATA, {})
+    source = record.get("source", {})
+    if source.get("loader"):
+        if not (options.trust or has_signed_settings(source, record)):
+            raise ConfigError(f"{run.path}: has the loader {source['loader']}; if you trust its code, add --trust")
+        options.loader = source["loader"]
+        if options.app is None and source["app"]:
+            options.app = Path(source["app"])
+    elif source.get("path"):
+        options.overrides.append(f"deployment.node_data={json.dumps(source['path'], ensure_ascii=False)}")
+    elif not source and any(each.own_data for each in site_records(run.summary)):
+        raise ConfigError(f"{run.path}: does not say where its sites' data are; add deployment.node_data or --loader")
 
 
 def _run_folder(path: Path, method: str | None) -> Path:

@@ -140,7 +140,8 @@ def test_a_run_ends_with_its_summary_and_what_it_warned_of(
     processes = ["superlink", "supernode 0", "supernode 1"]
     assert [line.partition(" (")[0] for line in said] == [*processes, "fedsim: client 1 has disconnected"]
     logs = {path.name for path in (folder / "here/logs").iterdir()}
-    assert logs == {"superlink.log", "supernode-0.log", "supernode-1.log", "run.log"}
+    of_nodes = {f"{name}-{node}.log" for name in ("register-node", "supernode") for node in range(2)}
+    assert logs == {"superlink.log", "run.log", *of_nodes}
 
 
 def test_each_node_has_a_part_of_the_data_and_a_port_of_its_own(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from flwr.cli.build import build_fab_from_disk
+from support.grids import TestGrid, Ticks, deployed
 
 from fedsim.cli.main import main
 from fedsim.flower.launch.app_files import NAMED_CODE, use_named_code
@@ -75,6 +76,59 @@ def test_other_files_travel_if_declared_or_in_a_folder_apart(capsys: pytest.Capt
     write(dict.fromkeys(["a.py", "b.py", "words.json"], ""))
     assert sent(capsys, *DATA, "--app", ".") == {"a.py", "words.json"}
     assert sent(capsys, *DATA, "--app", "apart") == {"names.json"}
+
+
+def test_the_current_folder_sends_only_named_modules_and_their_imports(capsys: pytest.CaptureFixture[str]) -> None:
+    named = {
+        "sites/__init__.py": "",
+        "sites/loading.py": "def load(config):\n    from . import formats",
+        "sites/formats.py": "",
+    }
+    write(CODE | named | dict.fromkeys(["export.py", "sites/export.py", "plugin.py", "mods.py"], ""))
+    words = *DATA, "model=net", "--app", "."
+    assert sent(capsys, *words) == set(CODE)
+    assert sent(capsys, *words, "--loader", "sites.loading:load") == {*CODE, *named}
+    write({"pyproject.toml": '[tool.flwr.app]\nfab-include = ["plugin.py"]'})
+    assert sent(capsys, *words) == {*CODE, "plugin.py"}
+    project = APP_PROJECT.replace("fedsim.flower.client_app", "mods")
+    write({"pyproject.toml": project.replace('loader = ""', 'loader = "sites.loading:load"')})
+    assert sent(capsys, *words) == {*CODE, *named, "mods.py"}
+
+
+def deploy_at_sites(*words: str) -> None:
+    assert main(["deploy", *DATA, "model=logistic", "rounds=1", "out=real", *words]) == 0
+    grid = TestGrid({"loader": "", **tomllib.loads(Path("deployment/run.toml").read_text())}, Ticks())
+    for client in range(2):
+        grid.add(client, partition_id=client)
+    deployed(grid)
+
+
+def test_a_stored_deployment_keeps_the_path_of_its_sites_data(capsys: pytest.CaptureFixture[str]) -> None:
+    deploy_at_sites("deployment.node_data=rows.csv")
+    for number, (words, expected) in enumerate(
+        [((), ("rows.csv", "")), (["deployment.node_data=new"], ("new", "")), (["--loader=a:b"], ("", "a:b"))], 2
+    ):
+        assert main(["deploy", "real", *words]) == 0
+        further = configured(f"deployment/run-{number}")
+        assert (further.settings.node_data, further.loader) == expected
+    manifest = json.loads(Path("real/manifest.json").read_text())
+    del manifest["node_data"]
+    write({"real/manifest.json": json.dumps(manifest)})
+    assert main(["deploy", "real"]) == 2
+    assert "add deployment.node_data or --loader" in capsys.readouterr().err
+
+
+def test_a_stored_deployment_keeps_its_loader_if_it_is_trusted(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    write({"kept_loader.py": "import fedsim.data.files as f\ndef load(_):\n    return f.TableFile('rows.csv').load()"})
+    deploy_at_sites("--app", ".", "--loader", "kept_loader:load")
+    assert sent(capsys, "real") == {"kept_loader.py"}
+    assert configured("deployment/run-2").loader == "kept_loader:load"
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+    assert main(["deploy", "real", "--folder", "new"]) == 2
+    assert "has the loader kept_loader:load" in capsys.readouterr().err
+    assert main(["deploy", "real", "--folder", "new", "--trust"]) == 0
 
 
 def test_named_code_travels_without_an_app_and_yields_to_a_nodes_own(

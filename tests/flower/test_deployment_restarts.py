@@ -94,7 +94,7 @@ def test_nodes_without_a_number_are_the_same_clients_again_and_one_may_stay_away
 
 @pytest.mark.parametrize("loss", ["missing", "damaged", "older", "newer"])
 def test_a_state_that_does_not_fit_is_dropped_and_reported(tmp_path, disks, loss):
-    grid = grid_of(tmp_path, "strategy=scaffold", *RARELY, "rounds=8", speeds=SPEEDS)
+    grid = grid_of(tmp_path, "local=ditto", *RARELY, "rounds=8", speeds=SPEEDS)
     killed(grid, at_version(2))
     shutil.copytree(tmp_path / "out", tmp_path / "earlier")
     (file,) = disks.glob("node-*-1.safetensors")

@@ -71,6 +71,7 @@ def test_the_record_gets_back_the_settings_that_were_stored_apart():
     sign_record("stateful")
     started, _ = read_start(Path("stateful"), trust=False)
     assert (started.settings.min_sites, started.settings.outage_seconds) == (2, 600)
+    assert started.launch["tls"] is True
     assert (started.config["group"], started.config["problem"]["evaluate_train"]) == ("clinics", True)
     assert {**started.config, "out": None} == {**fedsim.load("stateful").config, "out": None}
 

@@ -157,12 +157,12 @@ class LocalDeployment:
                 if not process.status and is_created() and _was_stopped(out, earlier_stops):
                     raise Interrupted("the run was stopped and saved", signal.SIGINT)
                 error = _error_of_run(process)
-                is_refused = resume and isinstance(error, ConfigError)  # then the run's files stay as they are
+                is_refused = isinstance(error, ConfigError)
                 raise error
         finally:
-            if is_created() and not is_refused:
+            if is_created() and not (resume and is_refused):  # such a resume leaves the run's files as they are
                 _copy_logs(self.logs, out / "logs")
-                if (out / DEPLOYMENT_FILE).exists():
+                if (out / DEPLOYMENT_FILE).exists() and not is_refused:
                     _print_line(f"to continue the run: {shlex.join(['fedsim', 'resume', str(out)])}")
 
     def launch(self, command: Command) -> Process:

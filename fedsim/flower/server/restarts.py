@@ -26,7 +26,8 @@ from typing_extensions import override
 from fedsim.communication.example_privacy import ExampleAccountant
 from fedsim.communication.privacy import Accountant, PrivateMean
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import read_json, sync, write
+from fedsim.core.files import read_json, shown, sync, write
+from fedsim.flower.launch.federation_folder import deploy_flags
 from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
 from fedsim.flower.server.deployment import Deployment
 from fedsim.flower.server.remote_tasks import keep_to_epsilon
@@ -34,7 +35,7 @@ from fedsim.formats.deployments import upgrade_run_config
 from fedsim.runs.loading import DEPLOYMENT_FILE
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
-from fedsim.runs.storage.giving_up import give_up
+from fedsim.runs.storage.giving_up import give_up, write_out
 from fedsim.runs.storage.recorder import Recorder
 from fedsim.runs.trust import sign
 from fedsim.simulation.engine import Simulation
@@ -106,6 +107,14 @@ class DeploymentRecorder(Recorder):
             if sim.pool.has_states and self._can_resume:
                 self.save(sim)
 
+        def give_up_now(reason: str) -> None:
+            path = self.directory.path
+            self._write_records(self.directory, sim)
+            _count_recorded(sim, path)
+            refusal = f"{shown(path)}: cannot go on, because {reason}"
+            write_out(sim, path, self.config, refusal, deploy_flags(self._started_with))
+
+        sim.give_up = give_up_now
         sim.before_sending, sim.after_publishing = before_sending, lambda: self._write_releases(sim)
         self._write_releases(sim)
 
@@ -152,17 +161,19 @@ class DeploymentRecorder(Recorder):
         super().fail(sim, error)
 
 
-def give_up_deployment(sim: Deployment, path: Path, config: Mapping[str, Any], reason: str) -> NoReturn:
+def give_up_deployment(
+    sim: Deployment, path: Path, config: Mapping[str, Any], reason: str, flags: list[str]
+) -> NoReturn:
     """As :func:`~fedsim.runs.storage.giving_up.give_up`, with the privacy that was spent after the checkpoint."""
+    sim.after_restoring = lambda: _count_recorded(sim, path)
+    give_up(sim, path, config, reason, flags)
 
-    def count_recorded() -> None:
-        if sim.channel.accountant is not None:
-            _count_recorded_releases(sim.channel.accountant, path / RELEASES_FILE)
-        if sim.channel.example_accountant is not None:
-            _count_recorded_steps(sim.channel.example_accountant, path / RELEASES_FILE)
 
-    sim.after_restoring = count_recorded
-    give_up(sim, path, config, reason)
+def _count_recorded(sim: Deployment, path: Path) -> None:
+    if sim.channel.accountant is not None:
+        _count_recorded_releases(sim.channel.accountant, path / RELEASES_FILE)
+    if sim.channel.example_accountant is not None:
+        _count_recorded_steps(sim.channel.example_accountant, path / RELEASES_FILE)
 
 
 def _count_recorded_releases(accountant: Accountant, path: Path) -> None:

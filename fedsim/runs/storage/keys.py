@@ -10,6 +10,7 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
 
 - ``execution``, ``pool``: where and how the main process and the workers or nodes ran, such as the GPU that was used or
   the nodes' ``step_times``
+- ``node_data``: a deployment's ``deployment.node_data``, loader and ``--app``, with a signature
 - ``continued``: the earlier budgets of a run that was resumed with a new budget
 - ``changed_on_resume``, ``begun_by``: what was allowed to change at a resume; the release that began such a run
 - ``read_round_limit``: whether the strategy has read ``fed.round_limit``
