@@ -70,7 +70,7 @@ def check_units(data: Dataset, time: Any, encoding: Encoding, node_config: Mappi
     far = [each for each in misfits if each.is_mostly_far and plain_name(each.column) != plain_name(time or "")]
     if not check_bool(ALLOW, node_config.get(ALLOW, False)) and far:
         what = named_misfits(far, encoding, shares) if shares else MISFITS["range"].format("a column")
-        remedy = f"or if the site differs, add {ALLOW}=true to its --node-config (--local: deployment.allow_far_values)"
+        remedy = f"or admit the site by {ALLOW}=true in its --node-config, or all by deployment.allow_far_values=true"
         raise without_values("; ".join(each.details for each in far), f"{what}, {remedy}")
 
 
