@@ -35,12 +35,12 @@ from fedsim.core.terminal import print_wrapped
 from fedsim.flower.checks.deployable import check_deployable, check_public_fit, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
-from fedsim.flower.launch.app_files import LISTED, PROJECT, app_files, listing, read_project
+from fedsim.flower.launch.app_files import PROJECT, app_files, listing, read_project
 from fedsim.flower.launch.certificates import check_host, renew_server
 from fedsim.flower.launch.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.launch.federation_folder import further_instructions, next_run_folder, read_federation
 from fedsim.flower.launch.local import HOST, LocalDeployment, free_ports
-from fedsim.flower.messages import LOADER_KEY, WARNED, DeploymentConfig, DeploymentSettings, largest_reply
+from fedsim.flower.messages import LISTED, LOADER_KEY, WARNED, DeploymentConfig, DeploymentSettings, largest_reply
 from fedsim.flower.programs.expiry import valid_until, warn_of_expiry
 from fedsim.runs import Run, load
 from fedsim.runs.monitoring.introduction import next_command

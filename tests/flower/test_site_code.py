@@ -10,8 +10,7 @@ from support.grids import IMAGES, deployed, grid_of
 
 from fedsim.flower import client_app
 from fedsim.flower.checks.node_code import code_hashes
-from fedsim.flower.launch.app_files import LISTED, NAMED_CODE
-from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.messages import LISTED, NAMED_CODE, DeploymentConfig
 
 CODE = {
     "site_method": "import site_rate, site_loader\nfrom fedsim.strategies.fedavg import FedAvg as Own\n",

@@ -11,8 +11,7 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from fedsim.flower.launch.app_files import LISTED, NAMED_CODE
-from fedsim.flower.messages import CODE, CONFIG_KEY, DeploymentConfig, MessageError
+from fedsim.flower.messages import CODE, CONFIG_KEY, LISTED, NAMED_CODE, DeploymentConfig, MessageError
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.imported_files import file_named, loaded_files
 

@@ -24,18 +24,12 @@ from fedsim.core.outputs import OUTPUT_LIST
 from fedsim.flower import internals
 from fedsim.flower.launch.commands import APP_PROJECT, check_app
 from fedsim.flower.launch.ignored_files import IgnoredFiles
-from fedsim.flower.messages import LOADER_KEY, DeploymentConfig
+from fedsim.flower.messages import LISTED, LOADER_KEY, NAMED_CODE, DeploymentConfig
 from fedsim.runs.loading import MARKER
 from fedsim.runs.parts import named_code, sections
 from fedsim.runs.provenance.code.imported_files import imported_files
 
 PROJECT = "pyproject.toml"
-
-NAMED_CODE = "fedsim_named_code"
-"""The folder in an app with the modules that the configuration names, and that lie outside of ``--app``."""
-
-LISTED = "files"
-"""The key in a deployment's ``launch`` with the names of the files that were printed."""
 
 _MARKERS = (MARKER, OUTPUT_LIST, "multirun.yaml", "home/config.toml", "pyvenv.cfg", "conda-meta")
 """What the folder of a run, a report or study, a sweep, a federation or a Python environment contains."""

@@ -17,9 +17,8 @@ from typing import Any
 
 from fedsim.core.errors import ConfigError
 from fedsim.flower.launch.commands import SERVER_COMMANDS, read_server_commands, run_instructions
-from fedsim.flower.messages import DeploymentConfig, DeploymentSettings
 from fedsim.flower.programs import proxies
-from fedsim.runs.trust import foreign_code, has_signed_settings
+from fedsim.runs.trust import has_signed_settings
 
 
 def read_federation(folder: Path, given: Mapping[str, Any], trust: bool) -> dict[str, Any]:
@@ -49,19 +48,6 @@ def read_federation(folder: Path, given: Mapping[str, Any], trust: bool) -> dict
             flag, has = ("--no-tls", "TLS") if key == "tls" else (f"--{key}={value}", found[key])
             raise ConfigError(f"{flag}: the federation in {folder} has {has}; for another one, give a new --folder")
     return found
-
-
-def deploy_flags(run: DeploymentConfig) -> list[str]:
-    """Return the words for a shell with which ``fedsim deploy`` starts another run on the nodes of this one."""
-    changed = vars(run.settings).items() - vars(DeploymentSettings()).items()
-    words = [f"deployment.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in sorted(changed)]
-    given = {**run.launch, "loader": run.loader}
-    words += [f"--{key}={given[key]}" for key in ("folder", "app", "loader") if given.get(key)]
-    if run.launch.get("tls") is False:
-        words.append("--no-tls")
-    if foreign_code(run.config):  # the user has just run it
-        words.append("--trust")
-    return list(map(shlex.quote, words))
 
 
 def next_run_folder(folder: Path) -> Path:

@@ -14,6 +14,7 @@ import hmac
 import json
 import logging
 import os
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn
@@ -27,8 +28,7 @@ from fedsim.communication.example_privacy import ExampleAccountant
 from fedsim.communication.privacy import Accountant, PrivateMean
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.files import read_json, shown, sync, write
-from fedsim.flower.launch.federation_folder import deploy_flags
-from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig
+from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig, DeploymentSettings
 from fedsim.flower.server.deployment import Deployment
 from fedsim.flower.server.remote_tasks import keep_to_epsilon
 from fedsim.formats.deployments import upgrade_run_config
@@ -37,7 +37,7 @@ from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.giving_up import give_up, write_out
 from fedsim.runs.storage.recorder import Recorder
-from fedsim.runs.trust import sign
+from fedsim.runs.trust import foreign_code, sign
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.privacy_accounts import exceeds_budget
 
@@ -112,7 +112,7 @@ class DeploymentRecorder(Recorder):
             self._write_records(self.directory, sim)
             _count_recorded(sim, path)
             refusal = f"{shown(path)}: cannot go on, because {reason}"
-            write_out(sim, path, self.config, refusal, deploy_flags(self._started_with))
+            write_out(sim, path, self.config, refusal, _deploy_flags(self._started_with))
 
         sim.give_up = give_up_now
         sim.before_sending, sim.after_publishing = before_sending, lambda: self._write_releases(sim)
@@ -162,11 +162,24 @@ class DeploymentRecorder(Recorder):
 
 
 def give_up_deployment(
-    sim: Deployment, path: Path, config: Mapping[str, Any], reason: str, flags: list[str]
+    sim: Deployment, path: Path, config: Mapping[str, Any], reason: str, run: DeploymentConfig
 ) -> NoReturn:
     """As :func:`~fedsim.runs.storage.giving_up.give_up`, with the privacy that was spent after the checkpoint."""
     sim.after_restoring = lambda: _count_recorded(sim, path)
-    give_up(sim, path, config, reason, flags)
+    give_up(sim, path, config, reason, _deploy_flags(run))
+
+
+def _deploy_flags(run: DeploymentConfig) -> list[str]:
+    """Return the words for a shell with which ``fedsim deploy`` starts another run on the nodes of this one."""
+    changed = vars(run.settings).items() - vars(DeploymentSettings()).items()
+    words = [f"deployment.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in sorted(changed)]
+    given = {**run.launch, "loader": run.loader}
+    words += [f"--{key}={given[key]}" for key in ("folder", "app", "loader") if given.get(key)]
+    if run.launch.get("tls") is False:
+        words.append("--no-tls")
+    if foreign_code(run.config):  # the user has just run it
+        words.append("--trust")
+    return list(map(shlex.quote, words))
 
 
 def _count_recorded(sim: Deployment, path: Path) -> None:
