@@ -14,8 +14,6 @@ Defaults    alpha = 0.1, as in FL-Simulator (github.com/woodenchild95/FL-Simulat
             alpha is, the more local steps and rounds it takes until the corrections settle.
 Departures  The paper writes -alpha h_i as the gradient of client i, and -alpha h as the server's state.
             ``local.prox`` is added to alpha in the steps, but not in the correction.
-Compression Needs ``compression.feedback=error``, the default. Otherwise h keeps all errors of the updates, and the
-            model does not converge to the optimum.
 
 FedSpeed (Sun et al. 2023, arXiv 2302.10429) is FedDyn with ``local=sam`` and alpha = 1 / lambda, as its authors' code
 computes it. In the paper, the server averages x_K + h_i over the clients in S, and forgets the h_i of all others:

@@ -26,7 +26,7 @@ from fedsim.core.vectors import Layout, all_finite
 from fedsim.problems import Problem
 
 CHANNEL_STATE = (
-    "feedback_vectors", "received_updates", "clients_model", "client_versions", "peer_copies", "last_step",
+    "feedback_vectors", "_earlier_feedback", "clients_model", "client_versions", "peer_copies", "last_step",
     "honest_updates", "accountant", "further_peer_copies", "gossip_edges",
 )  # fmt: skip
 """Attributes of a channel that checkpoints contain."""
@@ -38,7 +38,7 @@ class Compressed(NamedTuple):
     message: Message
     """The parts that are sent."""
     value: Tensor
-    """The vector that the receiver decodes, ``[d]``."""
+    """The vector that the receiver makes of them, ``[d]``."""
 
 
 class Channel:
@@ -48,8 +48,8 @@ class Channel:
     strategy's messages, and the running statistics of normalisation layers are sent in full.
 
     **Updates.** A client first applies its attack, then the noise of ``privacy``, then the compression. It keeps a
-    feedback vector, by which it corrects the errors of the compression in its next update (see ``compression``). This
-    vector changes with every call of :meth:`encode_update`, even if the strategy does not use the update.
+    feedback vector, by which it corrects the errors of the compression in its next update (see ``compression``).
+    :meth:`encode_update` changes this vector, and :meth:`settle_feedback` undoes that for a rejected update.
 
     **Models.** If models are compressed, the server sends the compressed difference of each new model from the last
     one. Because of the compression, the clients' model differs a little from the server's. The server keeps a copy of
@@ -101,10 +101,13 @@ class Channel:
         tensors, and the start model of the task."""
         self.feedback_vectors: dict[int, dict[str, Tensor]] = {}
         """The clients' feedback vectors, by client id and name of the tensor."""
-        self.received_updates: dict[int, dict[str, Tensor]] = {}
-        """The server's copy of the feedback vectors, for ``feedback="difference"``: the last update of each client."""
+        self._earlier_feedback: dict[int, dict[int, dict[str, Tensor]]] = {}
+        """The feedback vectors before each update that waits at the server, by client id and task id."""
+        self.is_summed = False
+        """Whether the server may add up the updates to follow the clients' state, as SCAFFOLD's does. Every error of
+        the codec would stay in that sum, so clients then use error feedback with every codec."""
         self.budget: MemoryBudget | None = None
-        """Moves the vectors of these two attributes to the disk if they do not fit; None keeps all in memory."""
+        """Moves the feedback vectors to the disk if they do not fit; None keeps all in memory."""
         self.clients_model: Tensor | None = None
         """The clients' model if models are compressed, ``[d]``; None before the first difference."""
         self.client_versions = np.full(clients, -1)
@@ -283,8 +286,8 @@ class Channel:
     ) -> dict[str, Tensor]:
         """Return the update that the server gets, and update the state of the channel.
 
-        The update is stored if later updates need it (``feedback="difference"``) or attackers collude. With
-        ``noise_by="client"`` it counts as a release: observers see it, so the client's epsilon grows.
+        The update is stored if attackers collude. With ``noise_by="client"`` it counts as a release: observers see it,
+        so the client's epsilon grows.
 
         Args:
             client: id of the client.
@@ -292,7 +295,7 @@ class Channel:
             start: the start model of the client's task, ``[d]``.
             untrained: as for :meth:`encode_update`.
         """
-        update = self._decompressed(client, sent)
+        update = {name: x.value if isinstance(x, Compressed) else x for name, x in sent.items()}
         self.count_upload(client)
         if self.attack.colludes and client not in self.attackers:
             self.honest_updates.append({name: x for name, x in update.items() if x.shape == start.shape})
@@ -310,21 +313,11 @@ class Channel:
             update: the tensors by name.
         """
         specs = {name: TensorSpec(tuple(x.shape), x.dtype) for name, x in update.items()}
-        sent = {
-            name: self._with_feedback(edge, key, name, x) if self._is_compressed(specs[name]) else x
+        received = {
+            name: self._with_feedback(edge, key, name, x).value if self._is_compressed(specs[name]) else x
             for name, x in update.items()
         }
-        return self._decompressed(edge, sent), self.update_bytes(specs.values())
-
-    def _decompressed(self, sender: int, sent: Mapping[str, Tensor | Compressed]) -> dict[str, Tensor]:
-        update = {name: x.value if isinstance(x, Compressed) else x for name, x in sent.items()}
-        if self.compresses_updates and self.compression.feedback == "difference":
-            received = self.received_updates.setdefault(sender, {})
-            for name in [name for name, x in sent.items() if isinstance(x, Compressed)]:
-                if name in received:
-                    update[name] = tensor_of(received[name]) + update[name]
-                self._keep(received, name, update[name].clone())  # the strategy may change the update
-        return update
+        return received, self.update_bytes(specs.values())
 
     def _attacked(self, client: int, earlier_tasks: int, round: int, name: str, x: Tensor) -> Tensor:
         """Return the vector ``[d]`` that an attacker sends instead of the trained vector ``x [d]``."""
@@ -351,11 +344,46 @@ class Channel:
         """Correct a client's vector ``x [d]`` by its feedback vector, compress it, and update the feedback vector."""
         vectors = self.feedback_vectors.setdefault(client, {})
         feedback = tensor_of(vectors[name]) if name in vectors else torch.zeros_like(x)
-        corrected = self.compression.corrected(x, feedback)
-        sent = self._compress(corrected, f"compression of {name}", client, earlier_tasks)
-        if self.compression.feedback != "none":
-            self._keep(vectors, name, self.compression.next_feedback(x, feedback, sent.value))
+        key = f"compression of {name}", client, earlier_tasks
+        if self.compression.feedback == "difference":
+            message, change = self._compress(x - feedback, *key)
+            self._keep(vectors, name, feedback + change)
+            return Compressed(message, feedback + change)  # another tensor, because the strategy may change it
+        if not self.has_feedback:
+            return self._compress(x, *key)
+        corrected = x + feedback
+        sent = self._compress(corrected, *key)
+        if self.compression.feedback == "none":  # its errors may be larger than the vector, and would then grow
+            sent = self._compress(_closest_multiple(sent.value, corrected) * corrected, *key)
+        self._keep(vectors, name, corrected - sent.value)
         return sent
+
+    @property
+    def has_feedback(self) -> bool:
+        """Whether clients keep feedback vectors."""
+        return self.compresses_updates and (self.compression.feedback != "none" or self.is_summed)
+
+    def remember_feedback(self, client: int, task: int) -> None:
+        """Keep a client's feedback vectors from before the update of a task, until :meth:`settle_feedback`."""
+        self._earlier_feedback.setdefault(client, {})[task] = {**self.feedback_vectors.get(client, {})}
+
+    def settle_feedback(self, client: int, task: int, is_used: bool) -> bool:
+        """Make final or undo what an update has left in the feedback vectors; return whether these have changed.
+
+        If a later update of the client has arrived, the vectors are its own, and stay unless it is rejected, too.
+        """
+        earlier = self._earlier_feedback.get(client, {})
+        if task not in earlier:
+            return False
+        before = earlier.pop(task)
+        later = [each for each in earlier if each > task]
+        if is_used:
+            self._earlier_feedback[client] = {each: earlier[each] for each in later}
+        elif later:
+            earlier[later[0]] = before
+        else:
+            self.feedback_vectors[client] = before
+        return not (is_used or later)
 
     def _keep(self, vectors: dict[str, Tensor], name: str, x: Tensor) -> None:
         """Store a vector among those of a client, within the budget if there is one."""
@@ -398,8 +426,7 @@ class Channel:
     def unpack(self, packed: Mapping[str, Tensor], specs: Mapping[str, TensorSpec]) -> dict[str, Tensor]:
         """Return the update that :meth:`pack` has converted, with decompressed vectors, for :meth:`decode_update`.
 
-        With ``feedback="difference"``, :meth:`decode_update` could not recognise the vectors that are differences.
-        Deployments reject this setting.
+        With ``feedback="difference"``, the server would need the client's feedback vectors. Deployments reject it.
 
         Args:
             packed: the tensors by name. They may come from a malicious client.
@@ -518,3 +545,9 @@ class Channel:
         vars(self).update(snapshot)
         if self.accountant is not None and isinstance(self.privacy, GaussianNoise):
             self.accountant.set_budget(self.privacy.budget)
+
+
+def _closest_multiple(vector: Tensor, target: Tensor) -> float:
+    """Return the factor that brings ``vector`` closest to ``target``. The distance is then at most ``||target||``."""
+    vector = vector.double()
+    return float((vector @ target.double() / (vector @ vector)).nan_to_num(1.0))

@@ -18,6 +18,9 @@ largest. Therefore clients keep a **feedback vector** ``e`` for each tensor that
 ``none``       ``c = C(x)``                            ``c``
 ============== ================== ==================== ===============================================================
 
+A rejected update leaves ``e`` as it was. If the server may add up the updates to follow the clients' state, as in
+SCAFFOLD, every error would stay in its sum. Then codecs whose default is ``none`` use ``error``, too.
+
 Sources: error feedback is from Seide et al. 2014 and Karimireddy et al. 2019 (arXiv 1901.09847). ``difference`` is
 EF21, Richtarik et al. 2021 (arXiv 2106.05203), if all clients take part in every round.
 """
@@ -170,18 +173,6 @@ class Compression(Overridable, Recorded):
             # stand for. So compress a vector with this number of bytes.
             layout = Layout.flat(layout.nbytes // layout.dtype.itemsize, layout.dtype)
         return sum(part.nbytes for part in self.compress(layout.zeros(), layout, lambda name: Draw(0)))
-
-    # ---- the client's feedback vector, e and c as in the table above -----------------------------
-
-    def corrected(self, x: Tensor, e: Tensor) -> Tensor:
-        """Return the vector ``[d]`` that a client compresses instead of its update ``x``."""
-        if self.feedback == "none":
-            return x
-        return x + e if self.feedback == "error" else x - e
-
-    def next_feedback(self, x: Tensor, e: Tensor, c: Tensor) -> Tensor:
-        """Return the new feedback vector after a client has sent ``c`` for its update ``x``."""
-        return x + e - c if self.feedback == "error" else e + c
 
 
 # ---- codecs that send some of the numbers --------------------------------------------------------------

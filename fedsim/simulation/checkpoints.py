@@ -88,10 +88,8 @@ class RestorableRun(AccountedRun):
         self.channel.restore(snapshot["channel"])
         budget = self.tasks.client_states.budget
         if budget is not None:  # the run may have had none before
-            channel = self.channel
-            for states in (self.tasks.client_states.stored, channel.feedback_vectors, channel.received_updates):
-                for state in states.values():
-                    state.update(budget.keep(state))
+            for state in (*self.tasks.client_states.stored.values(), *self.channel.feedback_vectors.values()):
+                state.update(budget.keep(state))
         self.evaluation.restore(snapshot["evaluation"])
         self._statistics.restore(snapshot["statistics"])
         parts = {"strategy": self.strategy, "selection": self.selection, "availability": self.system.availability}

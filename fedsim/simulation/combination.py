@@ -21,6 +21,7 @@ from fedsim.problems.architectures import architectures_of
 from fedsim.problems.base import Details, details_of
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.state import RunState
+from fedsim.simulation.waiting import has_mirrored_vector
 from fedsim.strategy import Asynchronous, Peers, Strategy, Synchronous
 
 
@@ -109,6 +110,13 @@ class Combination:
         return self.compression.active and self.gossips
 
     @property
+    def may_sum_compressed_updates(self) -> bool:
+        """Whether the server may add up compressed updates to follow the state of its clients."""
+        if not self.compression.active or self.compression.direction == "down" or self.gossips:
+            return False
+        return has_mirrored_vector(self.strategy.jobs.values(), self.problem.layout)
+
+    @property
     def may_go_offline(self) -> bool:
         """Whether any client is not known to be always online."""
         online_share = self.system.availability.online_share()
@@ -191,6 +199,7 @@ class Combination:
             "rule": type(self.strategy.aggregator).__name__,
             "loss": self.details.joint_loss(),
             "direction": self.compression.direction,
+            "feedback": self.compression.feedback,
             "dropout": f"{self.system.faults.dropout:g}",
             "no_server_reason": self.strategy.no_server_reason,
             "no_aggregator_reason": self.strategy.no_aggregator_reason,

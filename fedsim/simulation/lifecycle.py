@@ -444,6 +444,8 @@ class Lifecycle:
             if result.loss is not None:
                 sim.loss_sum += result.loss
                 sim.loss_count += 1
+            if sim.channel.has_feedback and task.downloaded is not None:
+                sim.channel.remember_feedback(task.client, task.id)
             if task.units is None:
                 payload = self._receive(task, payload, sim.channel)
             else:
@@ -692,11 +694,7 @@ class Lifecycle:
         if self.sums:
             self.sums = {}
         for reply in replies:
-            if reply.task.id in self.client_states.waiting.revoked:
-                self._report_rejected_state(reply)
-                continue
-            task = self._arrived_task(reply)
-            self.client_states.accept(task.client, task.id)
+            task = self._store_state(reply)
             if task.result is not None and not task.result.is_update:
                 self._close(task, "answered")
                 continue
@@ -705,13 +703,16 @@ class Lifecycle:
 
     def accept(self, reply: Reply) -> None:
         """Store the state of an update's client, and free the task's vectors; see :meth:`fedsim.Federation.accept`."""
-        if reply.task.id in self.client_states.waiting.revoked:
-            self._report_rejected_state(reply)
-            return
-        task = self._arrived_task(reply)
-        self.client_states.accept(task.client, task.id)
+        task = self._store_state(reply)
         self._untrained.pop(task.id, None)
         task.result = task.downloaded = None
+
+    def _store_state(self, reply: Reply) -> LiveTask:
+        """Make the state and the feedback vectors final that a used update has left, and return its task."""
+        task = self._arrived_task(reply)
+        self.client_states.accept(task.client, task.id)
+        self.sim.channel.settle_feedback(task.client, task.id, is_used=True)
+        return task
 
     def waiting(self) -> list[int]:
         """Return the client of each update that waits at the server, neither used nor rejected yet."""
@@ -719,8 +720,6 @@ class Lifecycle:
 
     def statistics_of(self, reply: Reply) -> Tensor:
         """Return the running statistics that a client has sent with its update."""
-        if reply.task.id in self.client_states.waiting.revoked:
-            return self.sim.current[-self.sim.layout.statistics :]
         statistics = self._arrived_task(reply).statistics
         if statistics is None:  # its architecture may have none
             return self.sim.current[:0]
@@ -732,39 +731,48 @@ class Lifecycle:
         if reply.task.id in states.revoked:  # it was rejected with an earlier update of its client
             return
         task = self._arrived_task(reply)
-        next_task = self.of_client.get(reply.client)
-        self._close(task, "late" if why == "late" else "rejected")
         if states.is_irrevocable(task.client, task.id):
-            self._report_rejected_state(reply)
-        running = None
-        if next_task is not None and next_task.status == RUNNING:
-            running = next_task.id
-        later_updates = states.reject(task.client, task.id, running)
+            error = self._use_of_rejected_state(reply)
+            if not needs_seeding(*self.sim.strategy.jobs.values()):  # the included rules declare their state
+                raise error
+            self.sim.announce(str(error), "updates from rejected state")
+        self._close_unused(task, "late" if why == "late" else "rejected")
+        later_updates = states.reject(task.client, task.id, self._running_task(task.client))
         self._reject_unasked([self._open[task_id] for task_id in later_updates])
 
     def _reject_unasked(self, tasks: Sequence[LiveTask]) -> None:
         """Reject updates that have arrived, without a call of the strategy, and call its ``on_lost``."""
         for task in tasks:
-            self._close(task, "rejected")
+            self._close_unused(task, "rejected")
         for task in tasks:
             self.sim.strategy.on_lost(self.sim, task.view(), "rejected")
 
-    def _report_rejected_state(self, reply: Reply) -> None:
-        line = (
-            f"{type(self.sim.strategy).__name__} has rejected an update of client {reply.client} and used a later one "
-            "that began from its state, so the server's copy of this state is wrong. Reject a client's updates in the "
-            "order of their arrival, and drop those that on_lost names"
+    def _close_unused(self, task: LiveTask, outcome: str) -> None:
+        """Close the task of an update that has arrived and is not used, and roll back the client's feedback vectors."""
+        self._close(task, outcome)
+        is_rolled_back = self.sim.channel.settle_feedback(task.client, task.id, is_used=False)
+        if is_rolled_back and (running := self._running_task(task.client)) is not None:
+            self.client_states.waiting.revoked.add(running)  # a real client would send the rest of this update with it
+
+    def _running_task(self, client: int) -> int | None:
+        task = self.of_client.get(client)
+        return task.id if task is not None and task.status == RUNNING else None
+
+    def _use_of_rejected_state(self, reply: Reply) -> ConfigError:
+        return ConfigError(
+            f"{type(self.sim.strategy).__name__} rejects an update of client {reply.client} and uses a later one that "
+            "began from its state, so the server's copy of this state would be wrong. Reject a client's updates in the "
+            "order of their arrival, and drop those that on_lost names. If the server has no copy, list the state's "
+            "names in unmirrored_state of the local rule"
         )
-        if not needs_seeding(*self.sim.strategy.jobs.values()):  # the included rules declare their state
-            raise ConfigError(line)
-        remedy = "If the server has no copy, list the state's names in unmirrored_state of the local rule"
-        self.sim.announce(f"{line}. {remedy}", "updates from rejected state")
 
     def _arrived_task(self, reply: Reply) -> LiveTask:
         task = self._open.get(reply.task.id)
-        if task is None or task.status != ARRIVED:
-            raise ValueError(f"the reply of task {reply.task.id} (client {reply.client}) was used or rejected before")
-        return task
+        if task is not None and task.status == ARRIVED:
+            return task
+        if reply.task.id in self.client_states.waiting.revoked:
+            raise self._use_of_rejected_state(reply)
+        raise ValueError(f"the reply of task {reply.task.id} (client {reply.client}) was used or rejected before")
 
     def _close(self, task: LiveTask, outcome: str, applied_version: int | None = None) -> None:
         """Record the outcome of a task as its row in ``events``."""

@@ -94,10 +94,8 @@ class Submodel:
         own = whole.resized(self.layout)
         own.last_step = self.cut({"": whole.last_step})[""]
         own.budget = None
-        own.feedback_vectors, own.received_updates = (
-            {client: self.cut(each.get(client, {}))} for each in (whole.feedback_vectors, whole.received_updates)
-        )
+        old = whole.feedback_vectors.setdefault(client, {})
+        own.feedback_vectors = {client: self.cut(old)}
         yield own
-        for old, new in (whole.feedback_vectors, own.feedback_vectors), (whole.received_updates, own.received_updates):
-            for name, x in self.put_into(old.get(client, {}), new[client]).items():
-                whole._keep(old.setdefault(client, {}), name, x)
+        for name, x in self.put_into(old, own.feedback_vectors[client]).items():
+            whole._keep(old, name, x)

@@ -13,11 +13,12 @@ rejected after a successor has begun   stays with the client, except for *mirror
 =====================================  =============================================================================
 
 A tensor is **mirrored** if the server's state may include it, as SCAFFOLD's mean of control variates does.
+The feedback vectors of a codec are always dropped with their update, and a running successor is then rejected.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +26,7 @@ from torch import Tensor
 
 from fedsim.client import LocalSGD
 from fedsim.client.sgd import OPTIMIZER_PREFIX
+from fedsim.core.vectors import Layout
 from fedsim.problems.sharing import PREVIOUS, PRIVATE
 
 
@@ -33,6 +35,12 @@ def is_mirrored(name: str, rules: Iterable[LocalSGD]) -> bool:
     if name in ("own", PRIVATE, PREVIOUS) or name.startswith(OPTIMIZER_PREFIX):
         return False
     return not any(name in rule.unmirrored_state for rule in rules)
+
+
+def has_mirrored_vector(rules: Collection[LocalSGD], layout: Layout) -> bool:
+    """Return whether clients have enough mirrored state for a vector like the model's, such as a control variate."""
+    state = {name: x for rule in rules for name, x in rule.initial_state(layout).items() if is_mirrored(name, rules)}
+    return sum(x.numel() for x in state.values()) >= max(layout.size - layout.statistics, 1)
 
 
 @dataclass

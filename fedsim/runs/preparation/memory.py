@@ -241,8 +241,7 @@ def _later_state(sim: Simulation) -> int:
     layout, rules, sharing = sim.layout, sim.strategy.jobs.values(), sim.problem.sharing
     vectors = int(any(rule.keep_model for rule in rules))
     vectors += any(rule.keeps_previous_model for rule in rules) + _optimizer_vectors(sim, kept=True)
-    if sim.channel.compresses_updates and not isinstance(sim.strategy, Peers):
-        vectors += {"none": 0, "difference": 2}.get(sim.channel.compression.feedback, 1)
+    vectors += sim.channel.has_feedback and not isinstance(sim.strategy, Peers)
     private = 0 if sharing is None else len(sharing.private_positions)
     return (vectors * layout.size + private) * layout.dtype.itemsize
 
