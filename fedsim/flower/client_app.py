@@ -73,7 +73,7 @@ from fedsim.flower.node.learner import Learner, has_local_data, learner_for, sec
 from fedsim.flower.node.node_evaluation import evaluate_model, held_out_counts
 from fedsim.flower.node.step_times import time_terms
 from fedsim.simulation.starting import untrained_payload
-from fedsim.simulation.waiting import is_mirrored
+from fedsim.simulation.waiting import has_mirrored_vector, is_mirrored
 from fedsim.training import TaskInput
 
 app = ClientApp()
@@ -220,12 +220,13 @@ def _train_with_state(
     if channel.handles_updates:
         # The channel is new in each process, so the store keeps the client's feedback vectors between tasks.
         channel.feedback_vectors[request.client] = store.feedback_vectors()
+        channel.is_summed = has_mirrored_vector(learner.jobs.values(), learner.problem.layout)
         statistics = channel.take_statistics(payload)
         # A server that repeats a task must not get the same noise again, which it could subtract.
         channel.noise_source = Randomness(secrets.randbits(64))
         encoded = channel.encode_update(request.client, request.earlier_tasks, payload, start, untrained, request.round)
         payload = channel.pack(encoded, statistics)
-        store.put_feedback_vectors(channel.feedback_vectors[request.client])
+        store.put_feedback_vectors(request.task, channel.feedback_vectors[request.client])
     pause, next_steps = _pause_and_steps(node_config)
     report = TaskReport(
         task=request.task,

@@ -36,7 +36,7 @@ _BEGUN = "fedsim.begun"
 
 FEEDBACK = "fedsim.feedback"
 """The name of the record with the vectors by which the client corrects the errors of the compression in its next
-update."""
+update. If a dot and the id of a task follow, the server has not yet used that task's update."""
 
 STATE_CHANGES = "fedsim.state_changes"
 """The name of the record that counts how often the current state has changed."""
@@ -71,6 +71,13 @@ class ClientStore:
         """
         accepted = list(accepted)
         not_discarded = {*accepted, *undecided}
+        for task, name in self._newer(f"{FEEDBACK}."):
+            if task not in not_discarded:
+                del self.records[name]
+            elif task in accepted:
+                self.records[FEEDBACK] = self.records[name]
+                for older in [each for number, each in self._newer(f"{FEEDBACK}.") if number <= task]:
+                    del self.records[older]
         begun = int(str(self.records[_BEGUN]["task"])) if _BEGUN in self.records else -1
         for task, name in self._newer(PENDING):
             if task not in not_discarded:
@@ -139,13 +146,14 @@ class ClientStore:
         return unpack_tensors(self.records, CURRENT) if CURRENT in self.records else {}
 
     def feedback_vectors(self) -> dict[str, Tensor]:
-        """Return the feedback vectors of the compression, by tensor name."""
-        return unpack_tensors(self.records, FEEDBACK) if FEEDBACK in self.records else {}
+        """Return the newest feedback vectors of the compression, by tensor name."""
+        _, name = max(self._newer(f"{FEEDBACK}."), default=(0, FEEDBACK))
+        return unpack_tensors(self.records, name) if name in self.records else {}
 
-    def put_feedback_vectors(self, vectors: dict[str, Tensor]) -> None:
-        """Store the feedback vectors of the compression, which are valid even if the server discards the update."""
+    def put_feedback_vectors(self, task: int, vectors: dict[str, Tensor]) -> None:
+        """Store the feedback vectors after a task, until :meth:`resolve` makes them final or deletes them."""
         if vectors:
-            self.records[FEEDBACK] = pack_tensors(vectors)
+            self.records[f"{FEEDBACK}.{task}"] = pack_tensors(vectors)
 
     def put_pending(self, task: int, state: dict[str, Tensor]) -> None:
         """Store the new state that a task has produced, until :meth:`resolve` makes it current or deletes it."""
