@@ -8,21 +8,22 @@ import pytest
 from flwr.app import ConfigRecord
 from support.app_grid import AppGrid, descending
 from support.grids import deployed, grid_of, killed
-from support.trails import SCRIPTS
+from support.trails import FEEDBACK_SCRIPTS, SCRIPTS
 
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.strategies.fedbuff import FedBuff
 
 
-def scripted_grid(tmp_path, script):
+def scripted_grid(tmp_path, script, rule="Trails", **parts):
     grid = grid_of(
         tmp_path, "problem.dimension=2", "clients=1", "cohort=1", "rounds=100", "eval_every=0", speeds=(1.0,)
     )
     given = DeploymentConfig.parse(grid.run_config)
     strategy = {"_target_": "support.trails.Follower", "script": script}
-    local = {"_target_": "support.trails.Trails", "steps": 1}
-    grid.run_config = replace(given, config={**given.config, "strategy": strategy, "local": local}).run_config()
+    local = {"_target_": f"support.trails.{rule}", "steps": 1}
+    config = {**given.config, "strategy": strategy, "local": local, **parts}
+    grid.run_config = replace(given, config=config).run_config()
     return grid
 
 
@@ -34,6 +35,15 @@ def test_the_last_task_starts_from_what_earlier_ones_have_left(tmp_path, name):
     assert seen[-1].strategy.last_start == (own, mirrored)
     assert run.events.outcome.tolist() == [*outcomes.split(), "pending"]
     assert "lost its state" not in (tmp_path / "out/run.log").read_text()
+
+
+@pytest.mark.parametrize("name", FEEDBACK_SCRIPTS)
+def test_error_feedback_has_only_updates_that_are_not_rejected(tmp_path, name):
+    script, kept, outcomes = FEEDBACK_SCRIPTS[name]
+    grid, seen = scripted_grid(tmp_path, script, "Marks", compression={"_target_": "support.trails.Echo"}), []
+    run = deployed(grid, observer=seen.append)
+    assert run.events.outcome.tolist() == [*outcomes.split(), "pending"]
+    assert seen[-1].strategy.last_start[0] == kept
 
 
 @pytest.mark.parametrize("name", ["reverse order", "used after a rejection"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from support import hashes, interrupted
-from support.trails import SCRIPTS, Follower, Trails
+from support.trails import FEEDBACK_SCRIPTS, SCRIPTS, Echo, Follower, Marks, Trails
 from torch import nn
 
 import fedsim
@@ -73,9 +73,17 @@ def test_the_strategy_is_told_of_rejected_successors_and_may_reject_them_again()
 
 
 @pytest.mark.parametrize("script", ["run | run | use 1, reject 0, run", "run | run | reject 0, use 1, run"])
-def test_using_an_update_from_rejected_state_is_reported(script, caplog):
-    follow(script)
-    assert "the server's copy of this state is wrong" in caplog.text
+def test_using_an_update_from_rejected_state_is_an_error(script):
+    with pytest.raises(fedsim.ConfigError, match="the server's copy of this state would be wrong"):
+        follow(script)
+
+
+@pytest.mark.parametrize("name", FEEDBACK_SCRIPTS)
+def test_error_feedback_has_only_updates_that_are_not_rejected(name):
+    script, kept, outcomes = FEEDBACK_SCRIPTS[name]
+    strategy, run = follow(script, Marks(steps=1), compression=Echo())
+    assert run.events.outcome.tolist() == [*outcomes.split(), "pending"]
+    assert strategy.last_start[0] == kept
 
 
 def test_using_an_update_from_the_rejected_state_of_an_included_rule_is_an_error():

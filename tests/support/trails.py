@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 import fedsim
+from fedsim.communication.compression import Compression, Part
 
 SCRIPTS = {
     "all wait": ("run | run | run", [0, 1], [0, 1], "pending pending"),
@@ -23,6 +24,39 @@ SCRIPTS = {
 }  # fmt: skip
 """Scripts, the tasks in the unmirrored and in the mirrored state at the start of the last task, and the outcomes of
 the other tasks."""
+
+
+FEEDBACK_SCRIPTS = {
+    "all wait": ("run | run | run", [0, 1], "pending pending"),
+    "reverse order": ("run | run | use 1, use 0, run", [0, 1], "applied applied"),
+    "rejected at once": ("run | run | reject 1, run", [0], "pending rejected"),
+    "cancelled": ("run | run, wait | cancel 1, run", [0], "pending cancelled"),
+    "running successor": ("run | use 0, run | run, wait | reject 1 | run", [0], "applied rejected rejected"),
+    "both rejected": ("run | use 0, run | run | reject 1, reject 2, run", [0], "applied rejected rejected"),
+    "newer rejected first": ("run | run | reject 1, reject 0, run", [], "rejected rejected"),
+    "replaced by a newer one": ("run | run | reject 0, use 1, run", [0, 1], "rejected applied"),
+    "newer used first": ("run | run | use 1, reject 0, run", [0, 1], "rejected applied"),
+}
+"""Scripts, the tasks in the error feedback of the last task, and the outcomes of the other tasks."""
+
+
+class Marks(fedsim.LocalSGD):
+    """Has no state, and uploads the bit of its task as the last number of ``delta``."""
+
+    def finish(self, ctx, x):
+        delta = torch.zeros_like(x)
+        delta[:, -1:] = ctx.message["bit"]
+        return {"delta": delta}
+
+
+class Echo(Compression):
+    """Never delivers the last number of a vector, but shows it as the first."""
+
+    def encode(self, x, draw):
+        return [Part(x[-1:], 8 * x.element_size())]
+
+    def decode(self, parts, size):
+        return torch.nn.functional.pad(parts[0].values, (0, size - 1))
 
 
 class Trails(fedsim.LocalSGD):
@@ -56,7 +90,8 @@ class Follower(fedsim.Strategy):
 
     def on_reply(self, fed, reply):
         self.replies[reply.task.id] = reply
-        self.last_start = tuple([bit for bit in range(8) if int(each) >> bit & 1] for each in reply["before"])
+        before = reply.payload.get("before", reply["delta"][:1] - 2**reply.task.id)
+        self.last_start = tuple([bit for bit in range(8) if int(each) >> bit & 1] for each in before)
 
     def on_lost(self, fed, task, why):
         self.lost.append((task.id, why))
