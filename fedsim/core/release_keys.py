@@ -9,6 +9,9 @@ DRAWN_NUMBERS = "draws_numbers_of_named_clients"
 UNSOUND = "no_continuation"
 """Key of a manifest: why a stopped run cannot go on, although its checkpoint has its model."""
 
+EXACT_SUMS = "exact_sums"
+"""Key of a manifest: True if compression leaves no lasting error in the server's sum of the clients' updates."""
+
 UNREADABLE_CHECKPOINTS = "unreadable_checkpoints"
 """Key of a manifest: True if this release cannot read the run's checkpoints."""
 

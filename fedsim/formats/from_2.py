@@ -12,7 +12,7 @@ from typing import Any
 
 from fedsim.core.checks import plain_name, two_spellings
 from fedsim.core.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
-from fedsim.core.release_keys import BEGUN_BY, DRAWN_NUMBERS, SCRIPTS, UNSOUND
+from fedsim.core.release_keys import BEGUN_BY, DRAWN_NUMBERS, EXACT_SUMS, SCRIPTS, UNSOUND
 from fedsim.formats.attributes_of_2 import has_attributes, record_from_attributes, section_in
 from fedsim.formats.hash_of_2 import hashes_of_2
 from fedsim.formats.renamed import with_todays_names
@@ -122,6 +122,8 @@ def _add_entries(config: Values, manifest: Values) -> None:
     _list_classes(config, manifest)
     if reason := _why_unsound(config, began):
         manifest[UNSOUND] = reason
+    if _has_exact_sums(config, manifest):
+        manifest[EXACT_SUMS] = True
     if inherited := section_in(manifest, "initial_privacy"):
         manifest["initial_privacy"] = {"noise_key": 0, **inherited}
         seeds = inherited.get("seeds")
@@ -156,6 +158,14 @@ def _why_unsound(config: Values, began: tuple[int, ...]) -> str:
     if began < (0, 5) and _class_name(config, "partition") == "Natural":
         return "releases before 0.5.0 may have numbered its clients in another order"
     return ""
+
+
+def _has_exact_sums(config: Values, manifest: Values) -> bool:
+    """Return whether a run had error feedback, and cannot have rejected an update, which left its rest there."""
+    is_included = str(section_in(config, "strategy").get("_target_")).startswith("fedsim.")
+    may_reject = not is_included or section_in(config, "round").get("stragglers") == "late"
+    has_feedback = section_in(config, "compression").get("feedback") == "error"
+    return has_feedback and not may_reject and manifest.get("clock") != "wall"
 
 
 def _class_name(config: Values, group: str) -> str:

@@ -1,7 +1,9 @@
 """A stopped run that cannot go on soundly stays as it is, and a new run starts from its model."""
 
+import json
 import shlex
 import shutil
+import signal
 from pathlib import Path
 
 import pandas as pd
@@ -12,7 +14,11 @@ from support.stored_runs import COMMANDS, simulate, stopped_command
 
 import fedsim
 from fedsim.cli.main import main
+from fedsim.core.errors import Interrupted
+from fedsim.core.release_keys import EXACT_SUMS
+from fedsim.formats.from_2 import from_2
 from fedsim.runs import load_all
+from fedsim.strategies.scaffold import Scaffold
 
 
 @pytest.fixture
@@ -124,3 +130,37 @@ def test_a_program_is_told_its_call(stopped):
         simulate("python_examples", out=run, resume=True, allow_changes=True)
     assert contents(run) == before
     assert simulate("python_examples", initial="my run_model/model.safetensors").guarantee.earlier_runs == 1
+
+
+def test_a_run_whose_server_may_have_drifted_gives_up_its_model(tmp_path):
+    def run(**more):
+        settings = {"stop": fedsim.Stop(rounds=5), "clients": 2, "cohort": 2, "compression": fedsim.TopK()}
+        return fedsim.simulate(Scaffold(), fedsim.Quadratic(), out=tmp_path / "run", **settings, **more)
+
+    def interrupt(sim):
+        if sim.round == 2:
+            raise Interrupted("test", signal.SIGINT)
+
+    with pytest.raises(Interrupted):
+        run(observer=interrupt)
+    path = tmp_path / "run/checkpoint/identity.json"
+    identity = json.loads(path.read_text())
+    del identity[EXACT_SUMS]
+    path.write_text(json.dumps(identity))
+    with pytest.raises(fedsim.ConfigError, match=r"may have left lasting errors.*its model is in"):
+        run(resume=True, allow_changes=True)
+
+
+@pytest.mark.parametrize(
+    ("change", "clock", "is_exact"),
+    [
+        ({}, "virtual", True),
+        ({}, "wall", False),
+        ({"compression": {"feedback": "none"}}, "virtual", False),
+        ({"round": {"stragglers": "late"}}, "virtual", False),
+        ({"strategy": {"_target_": "mine.Defence"}}, "virtual", False),
+    ],
+)
+def test_an_earlier_server_has_exact_sums_with_error_feedback_and_without_rejections(change, clock, is_exact):
+    config = {"strategy": {"_target_": "fedsim.strategies.scaffold.Scaffold"}, "compression": {"feedback": "error"}}
+    assert (EXACT_SUMS in from_2(config | change, {"clock": clock, "settings": {}})[1]) == is_exact

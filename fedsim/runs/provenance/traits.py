@@ -12,6 +12,7 @@ import numpy as np
 
 from fedsim.client import LocalSGD
 from fedsim.core.introspection import argument_defaults
+from fedsim.core.release_keys import EXACT_SUMS
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
 from fedsim.problems.held_out import split_entries
@@ -43,6 +44,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
     traits["step_terms"] = sorted(terms_of(sim.strategy.jobs.values()))
     if isinstance(sim.problem, LabelledProblem):
         traits |= _data_traits(sim.problem)
+    if sim.channel.is_summed:
+        traits[EXACT_SUMS] = True
     traits |= as_identity(sim.channel.inherited)
     return traits | model_traits(sim.problem, config)
 
