@@ -134,8 +134,8 @@ class AfaCd(Strategy):
 
     def schedule(self, fed: Federation) -> None:
         """Let each idle client begin its next task, now or after a pause."""
-        idle = fed.idle()
-        idle = idle[~self.pausing[idle]]
+        idle = np.flatnonzero(fed.online & ~fed.busy & ~self.pausing)  # fed.idle() would list all that pause
+        idle = idle[fed.samples[idle] > 0]
         if not len(idle):
             return
         self.tasks[idle] += 1

@@ -79,8 +79,8 @@ from fedsim.simulation.tasks import (
     RUNNING,
     DispatchArguments,
     LiveTask,
+    Plans,
     named_tuple,
-    transferred_bytes,
     whole_numbers,
 )
 from fedsim.simulation.transfers import ServerLink
@@ -118,6 +118,7 @@ class Lifecycle:
     """
 
     _timed_steps = staticmethod(timed_steps)
+    _measures_times = False
 
     def __init__(
         self, sim: AccountedRun, while_training: Callable[[], None], client_states: ClientStates | None = None
@@ -133,6 +134,8 @@ class Lifecycle:
         self.preparation = Preparation(sim, self.client_states)
         self.of_client: dict[int, LiveTask] = {}
         """The task of each busy client."""
+        self.is_busy = np.zeros(sim.clients, dtype=np.bool_)
+        """Whether each client has a task. Listing :attr:`of_client` after each update would be slow."""
         self.dispatched: list[LiveTask] = []
         """Tasks that will start after all other events of the current time."""
         self._open: dict[int, LiveTask] = {}
@@ -143,6 +146,7 @@ class Lifecycle:
         """Errors of client code by task id, while they have their causes."""
         self._closed_bytes = 0, 0
         """Bytes that all closed tasks have sent down and up."""
+        self._plans = Plans()
         self._next_id = 0
         self._lost_in_a_row = 0
         """Number of tasks that were lost or cancelled since an update last arrived."""
@@ -204,6 +208,7 @@ class Lifecycle:
                 task.arguments = arguments._replace(job=job_of(job, architecture_of.item(client)))
             self._open[task.id] = task
             self.of_client[client] = task
+            self.is_busy[client] = True
             self.dispatched.append(task)
             task_ids.append(task.id)
             self._next_id += 1
@@ -310,6 +315,7 @@ class Lifecycle:
     def _schedule_end(self, task: LiveTask) -> None:
         """Let a running task go on from now until its end or its deadline."""
         self._handover.plans_changed = True
+        self._plans.changed[task.id] = task
         self.carry_on(task, self.sim.queue.now)
         if task.arguments.deadline is not None:
             self._schedule_deadline(task)
@@ -626,6 +632,7 @@ class Lifecycle:
 
     def _halt(self, task: LiveTask) -> bool:
         """Undo :meth:`carry_on`; return False if the task was halted already."""
+        self._plans.changed[task.id] = task
         if task.end_event is None:
             return self.server_link.release(task, self.sim.queue.now)
         self.sim.queue.cancel(task.end_event)
@@ -637,6 +644,7 @@ class Lifecycle:
         self._remove_deadline(task)
         if self.of_client.get(task.client) is task:
             del self.of_client[task.client]
+            self.is_busy[task.client] = False
 
     def _remove_deadline(self, task: LiveTask) -> None:
         if task.deadline_event is not None:
@@ -795,6 +803,7 @@ class Lifecycle:
         task.status = CLOSED
         task.result = None
         del self._open[task.id]
+        self._plans.remove(task)
 
     def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
         """Return whether observers may see a part of an update that has not arrived, after ``up_bytes`` of it."""
@@ -829,7 +838,9 @@ class Lifecycle:
         """Return the bytes that all tasks have sent down and up so far, including parts of unfinished transfers."""
         down, up = self._closed_bytes
         if self._open:
-            open_bytes = transferred_bytes(self.open_tasks(), self.sim.queue.now, self.sim.system.network)
+            if self.server_link.carries_tasks or self._measures_times:  # any plan may have changed
+                self._plans = Plans(self.open_tasks())
+            open_bytes = self._plans.transferred(self.sim.queue.now, self.sim.system.network)
             open_down, open_up = open_bytes.sum(axis=0).tolist()
             down += open_down
             up += open_up
@@ -872,7 +883,9 @@ class Lifecycle:
         self.outcomes = snapshot["outcomes"]
         self._closed_bytes = snapshot["closed_bytes"]
         self.of_client = {task.client: task for task in snapshot["busy"]}
+        self.is_busy = np.isin(np.arange(self.sim.clients), list(self.of_client))
         self._open = {task.id: task for task in snapshot["open"]}
+        self._plans = Plans(snapshot["open"])
         self._handover.waiting = {task.id: task for task in snapshot["open"] if task.input is not None}
         self.preparation.started = snapshot["started"]
         self._next_id = snapshot["next_id"]

@@ -234,7 +234,7 @@ class LiveTask:
         )
 
     def transferred(self, now: int, network: Network) -> tuple[int, int]:
-        """Return :func:`transferred_bytes` of this task alone; arrays are slow for one task."""
+        """Return :meth:`Plans.transferred` of this task alone; arrays are slow for one task."""
         last = self.active_until(now)
         if last < self.trains_at:
             return _arrived(network, self.down_bytes, self.down_duration, self.trains_at - last), 0
@@ -290,23 +290,43 @@ def _arrived(network: Network, nbytes: int, duration: int, remaining: int) -> in
     return int(network.arrived_bytes(*np.array([[nbytes], [duration - remaining], [duration]])).item())
 
 
-def transferred_bytes(tasks: Iterable[LiveTask], now: int, network: Network) -> NDArray[np.int64]:
-    """Return the bytes that each task has sent down and up until ``now``, ``[k, 2]``.
+class Plans:
+    """The planned transfers of open tasks in one array. Listing all tasks for each evaluation would be slow."""
 
-    Of an unfinished transfer, only the bytes that have arrived count.
-    """
-    down_bytes, down_duration, trains_at, up_bytes, up_duration, uploads_at, arrives_at, last = np.array(
-        [
-            (each.down_bytes, each.down_duration, each.trains_at, each.up_bytes, each.up_duration, each.uploads_at,
-             each.arrives_at, each.active_until(now))
-            for each in tasks
-        ]
-    ).T  # fmt: skip
-    # Elapsed times are computed from the planned end of a transfer, because a pause moves the end but not the start.
-    down = network.arrived_bytes(down_bytes, down_duration - (trains_at - last), down_duration)
-    up = network.arrived_bytes(up_bytes, up_duration - (arrives_at - last), up_duration)
-    up = np.where(last >= arrives_at, up_bytes, np.where(last > uploads_at, up, 0))
-    return np.stack([np.where(last < trains_at, down, down_bytes), up], axis=1)
+    def __init__(self, tasks: Iterable[LiveTask] = ()) -> None:
+        self.changed = {task.id: task for task in tasks}
+        """The tasks that have started, stopped or paused since the last call of :meth:`transferred`."""
+        self._table = np.zeros((8, 0), dtype=np.int64)
+        self._column_of: dict[int, int] = {}
+        self._free: list[int] = []
+
+    def remove(self, task: LiveTask) -> None:
+        """Leave out a task that is closed."""
+        self.changed.pop(task.id, None)
+        if task.id in self._column_of:
+            self._free.append(self._column_of.pop(task.id))
+
+    def transferred(self, now: int, network: Network) -> NDArray[np.int64]:
+        """Return the bytes that have arrived until ``now``, down and up, ``[k, 2]``; a row for each task, or zeros."""
+        new = [task for task in self.changed if task not in self._column_of]
+        if (missing := len(new) - len(self._free)) > 0:
+            self._free += reversed(range(self._table.shape[1], self._table.shape[1] + missing))
+            self._table = np.pad(self._table, ((0, 0), (0, missing)))
+        self._column_of.update({task: self._free.pop() for task in new})
+        self._table[:, self._free] = 0
+        while self.changed:
+            _, task = self.changed.popitem()
+            self._table[:, self._column_of[task.id]] = (
+                task.down_bytes, task.down_duration, task.trains_at, task.up_bytes, task.up_duration, task.uploads_at,
+                task.arrives_at, task.active_until(LONGEST),
+            )  # fmt: skip
+        down_bytes, down_duration, trains_at, up_bytes, up_duration, uploads_at, arrives_at, end = self._table
+        last = np.minimum(end, now)
+        # Elapsed times are computed from the planned end of a transfer, because a pause moves the end, not the start.
+        down = network.arrived_bytes(down_bytes, down_duration - (trains_at - last), down_duration)
+        up = network.arrived_bytes(up_bytes, up_duration - (arrives_at - last), up_duration)
+        up = np.where(last >= arrives_at, up_bytes, np.where(last > uploads_at, up, 0))
+        return np.stack([np.where(last < trains_at, down, down_bytes), up]).T
 
 
 def whole_numbers(name: str, values: Any) -> NDArray[np.int64]:

@@ -18,7 +18,7 @@ from fedsim.devices import Faults, System, availability, compute, network
 from fedsim.pool import InlinePool
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.starting import plan_times
-from fedsim.simulation.tasks import DispatchArguments, LiveTask, transferred_bytes
+from fedsim.simulation.tasks import DispatchArguments, LiveTask, Plans
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 
@@ -176,7 +176,7 @@ def test_bytes_moved_are_those_of_each_phase(seed: int, net: Any) -> None:
             elapsed = last - task.uploads_at
             up = int(system.network.arrived_bytes(task.up_bytes, elapsed, task.up_duration)) if elapsed > 0 else 0
             expected.append([task.down_bytes, up])
-    assert transferred_bytes(tasks, now, system.network).tolist() == expected
+    assert Plans(tasks).transferred(now, system.network).tolist() == expected
     assert [list(task.transferred(now, system.network)) for task in tasks] == expected
 
 

@@ -14,7 +14,7 @@ from fedsim.core.event_queue import LONGEST, NS
 from fedsim.core.log import EVENT_COLUMNS
 from fedsim.devices.network import NoNetwork
 from fedsim.simulation.starting import timed_steps
-from fedsim.simulation.tasks import ARRIVED, DispatchArguments, LiveTask, transferred_bytes, whole_numbers
+from fedsim.simulation.tasks import ARRIVED, DispatchArguments, LiveTask, Plans, whole_numbers
 
 START, DOWN, TRAINING, UP = 10, 3, 4, 5
 DOWN_BYTES, UP_BYTES = 300, 1000
@@ -38,7 +38,7 @@ def assert_has_done(task, now, ticks):
     moved = DOWN_BYTES * down // DOWN, UP_BYTES * up // UP
     assert task.worked(now) == (down, training, up)
     assert task.transferred(now, NETWORK) == moved
-    assert transferred_bytes([task], now, NETWORK).tolist() == [list(moved)]
+    assert Plans([task]).transferred(now, NETWORK).tolist() == [list(moved)]
     row = row_of(task, now)
     assert (row["down_seconds"], row["train_seconds"], row["up_seconds"]) == (down / NS, training / NS, up / NS)
     ends = {"started": ("d", down == DOWN), "computed": ("t", training == TRAINING), "arrived": ("u", up == UP)}

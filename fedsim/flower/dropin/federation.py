@@ -243,6 +243,7 @@ class AppFederation(Simulation):
         """Add clients to all arrays with an item for each."""
         added = clients - self.clients
         arrays = [(self, "_reported"), (self.tasks.preparation, "started"), (self.channel, "client_versions")]
+        arrays += [(self.tasks, "is_busy")]
         arrays += [(self.connections, name) for name, x in vars(self.connections).items() if isinstance(x, np.ndarray)]
         for part, name in arrays:
             setattr(part, name, np.pad(getattr(part, name), (0, added)))

@@ -42,6 +42,7 @@ class AppTasks(Lifecycle):
     """
 
     sim: AppFederation
+    _measures_times = True
 
     def __init__(self, sim: AppFederation, train_config: Mapping[str, Any]) -> None:
         super().__init__(sim, sim.evaluation.finish_deferred)

@@ -93,6 +93,7 @@ class RemoteTasks(Lifecycle):
     """
 
     sim: RemoteRun
+    _measures_times = True
 
     def __init__(self, sim: RemoteRun) -> None:
         super().__init__(sim, sim.evaluation.finish_deferred, NoStates(sim.strategy.jobs, sim.layout))
