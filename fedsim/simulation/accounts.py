@@ -24,6 +24,7 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from fedsim.core.costs import optional_costs
 from fedsim.simulation.messages import Transfer
@@ -103,6 +104,9 @@ class Account:
 
     def on_clock_advance(self, sim: AccountedRun) -> None:
         """Called before the virtual clock moves on. A deployment does not call it."""
+
+    def on_evaluation(self, sim: AccountedRun, views: Mapping[str, Tensor]) -> None:
+        """Called before the strategy's views are evaluated."""
 
     def on_client_metrics(self, sim: AccountedRun, columns: dict[str, NDArray[np.float64]]) -> None:
         """Called at each evaluation of ``client_eval_every``, with the metrics of the clients, ``[clients]`` each."""
@@ -191,6 +195,7 @@ class Accounts:
         self.on_transfer_end = overriding("on_transfer_end")
         self.on_availability = overriding("on_availability")
         self.on_clock_advance = overriding("on_clock_advance")
+        self.on_evaluation = overriding("on_evaluation")
         self.on_client_metrics = overriding("on_client_metrics")
         self.on_instant_end = overriding("on_instant_end")
         self.on_run_end = overriding("on_run_end")

@@ -388,6 +388,8 @@ class Evaluation:
         views = {name: view for name, view in views.items() if name not in sim.strategy._views_at_end()}
         self._evaluated_at, key = self._moment(), self._views_key(views)
         self._keep_global(views)
+        for call in sim.accounts.on_evaluation:
+            call(sim, views)
         other_metrics = sim.channel.metrics()
         _add_metrics(other_metrics, _strategy_metrics(sim), f"{type(sim.strategy).__name__}.metrics()")
         for call in sim.accounts.metrics:

@@ -1,25 +1,25 @@
-"""Warns of a strategy whose own models never learn their running statistics, such as those of BatchNorm."""
+"""Stops a strategy whose own models never learn their running statistics, such as those of BatchNorm."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Self
 
 import torch
 from torch import Tensor
 from typing_extensions import override
 
+from fedsim.core.errors import ConfigError
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.tasks import LiveTask
-
-_KIND = "models with the initial statistics"
+from fedsim.strategy import Strategy
 
 _SAMPLED = 256
-"""The number of values by which start models are told apart. A copy for each client would take too much memory."""
+"""The number of values by which models are told apart. A copy for each client would take too much memory."""
 
 
 class InitialStatistics(Account):
-    """Looks for a client whose start model changes, but keeps the statistics of the ``initial`` model ``[d]``."""
+    """Looks for a start model or an evaluated model that changes, but keeps the statistics of ``initial [d]``."""
 
     def __init__(self, initial: Tensor, statistics: int) -> None:
         self._initial = initial[-statistics:].clone()
@@ -27,15 +27,16 @@ class InitialStatistics(Account):
         count = min(parameters, _SAMPLED)
         self._places = torch.arange(count) * parameters // max(count, 1)
         self._untrained = initial[self._places]
-        self._first: dict[int, Tensor] = {}
-        """By client, the sampled values of its first own start model with the initial statistics."""
+        self._first: dict[str, Tensor] = {}
+        """By the description of a model, its sampled values when it first had the initial statistics."""
         self._published: set[int] = set()
         """Clients of which an update has been published since the start or the resume."""
 
     @classmethod
     @override
     def of(cls, sim: AccountedRun) -> Self | None:
-        if not sim.layout.statistics:
+        rules = sim.strategy.jobs.values()
+        if not sim.layout.statistics or all("model" in rule.payload_spec(sim.layout) for rule in rules):
             return None
         return cls(sim.current, sim.layout.statistics)
 
@@ -48,22 +49,32 @@ class InitialStatistics(Account):
     @override
     def on_tasks_start(self, sim: AccountedRun, tasks: Sequence[LiveTask]) -> None:
         for task in tasks:
-            if task.start_model is None or sim.warnings[_KIND] or not self._are_initial(task.start_model):
-                continue
-            # A model that is only old, or a pruned or rounded copy of it, has had no update to learn from.
-            values = task.start_model.detach()[self._places].cpu()
-            first = self._first.setdefault(task.client, values)
-            if _are_close(values, first) or _are_close(values, self._untrained):
-                continue
-            if task.client not in self._published or self._are_initial(sim.current):
-                continue
-            if "model" not in sim.strategy.jobs[task.arguments.job].payload_spec(sim.layout):
-                sim.announce(
-                    f"{type(sim.strategy).__name__}: client {task.client} starts from the initial BatchNorm statistics "
-                    'again. A model that you update by reply["delta"] never learns them; give the strategy '
-                    'local.replace(uploads="model"), and use reply["model"]',
-                    _KIND,
-                )
+            if task.start_model is not None:
+                self._check(sim, f"the start model of client {task.client}", task.start_model, task.client)
+
+    @override
+    def on_evaluation(self, sim: AccountedRun, views: Mapping[str, Tensor]) -> None:
+        for name, view in views.items():
+            for row, model in enumerate(torch.atleast_2d(view)):
+                self._check(sim, f"model {row} of the view '{name}'", model)
+        if sim.version and sim.problem.client_parts and sim.strategy.redefines(Strategy, "own_models"):
+            for client, model in sim.strategy.own_models(sim).items():
+                self._check(sim, f"the own model of client {client}", model)
+
+    def _check(self, sim: AccountedRun, description: str, model: Tensor, client: int | None = None) -> None:
+        if not self._are_initial(model):
+            return
+        # A model that is only old, or a pruned or rounded copy of it, has had no update to learn from.
+        values = model.detach()[self._places].cpu()
+        first = self._first.setdefault(description, values)
+        if _are_close(values, first) or _are_close(values, self._untrained) or self._are_initial(sim.current):
+            return
+        if client is None or client in self._published:
+            raise ConfigError(
+                f"{type(sim.strategy).__name__}: {description} changes, but keeps the initial BatchNorm statistics, "
+                'which reply["delta"] lacks; give the strategy local.replace(uploads="model") and use reply["model"], '
+                "or take GroupNorm"
+            )
 
     def _are_initial(self, model: Tensor) -> bool:
         return _are_close(model[-len(self._initial) :].cpu(), self._initial)

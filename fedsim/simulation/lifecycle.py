@@ -53,6 +53,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.aggregation import Mean
 from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.communication.privacy import PrivateMean
@@ -84,6 +85,7 @@ from fedsim.simulation.tasks import (
     whole_numbers,
 )
 from fedsim.simulation.transfers import ServerLink
+from fedsim.strategy import Strategy
 from fedsim.training import TaskInput, TaskResult
 
 if TYPE_CHECKING:
@@ -198,12 +200,15 @@ class Lifecycle:
         arguments = named_tuple(DispatchArguments, (job, tag, sim.queue.now, transfer, send_start, deadline_ns))
         architecture_of = self.preparation.architecture_of
         task_ids: list[int] = []
+        learns_statistics = start is not None and _learns_own_statistics(sim)
         for client in ids:
             task = LiveTask(self._next_id, client, arguments)
             if steps_of is not None:
                 task.steps = steps_of[len(task_ids)]
             if start_models is not None:
                 task.start_model = start_models[len(task_ids)]
+                if learns_statistics:
+                    task.statistics = task.start_model[-sim.layout.statistics :].clone()
             if architecture_of is not None:
                 task.arguments = arguments._replace(job=job_of(job, architecture_of.item(client)))
             self._open[task.id] = task
@@ -473,11 +478,13 @@ class Lifecycle:
 
     def _receive(self, task: LiveTask, payload: dict[str, Tensor], channel: Channel) -> dict[str, Tensor]:
         """Return what the strategy gets of an update, and keep its running statistics in the task."""
-        task.statistics = channel.take_statistics(payload)
+        at_start, task.statistics = task.statistics, channel.take_statistics(payload)
         if task.downloaded is not None:
             payload = self._transmit(task, payload, task.downloaded, channel)
         if task.statistics is not None and "model" in payload:
             payload["model"][-len(task.statistics) :] = task.statistics
+        if at_start is not None and task.statistics is not None and "delta" in payload and task.units is None:
+            payload["delta"] = torch.cat([payload["delta"][: -len(at_start)], task.statistics - at_start])
         return payload
 
     def _receive_narrow(
@@ -897,6 +904,16 @@ class Lifecycle:
         vars(self.server_link).update(snapshot["server_link"])
         vars(self.server_queue).update(snapshot["server_queue"])
         self.log.load(rows, snapshot["later_rows"])
+
+
+def _learns_own_statistics(sim: AccountedRun) -> bool:
+    """Return whether ``delta`` has the change of the running statistics for tasks with a start model of their own.
+
+    The strategy's own models learn them only in this way. A robust rule must not see them in norms and distances.
+    """
+    strategy = sim.strategy
+    has_own_models = strategy.redefines(Strategy, "own_models")
+    return sim.layout.statistics > 0 and has_own_models and type(strategy.aggregator) is Mean
 
 
 def _steps_per_task(steps: Any, count: int) -> list[int]:

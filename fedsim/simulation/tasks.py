@@ -102,7 +102,8 @@ class LiveTask:
     downloaded: Tensor | None = None
     """The model from which the task started, if attacks, privacy or compression change the update; otherwise None."""
     statistics: Tensor | None = None
-    """Running statistics that the update contained; None before its arrival, and for models without statistics."""
+    """Running statistics that the update contained; None for models without any. Before its arrival, those of the
+    start model if ``delta`` is to have their change, and otherwise None."""
     group_size: int = 0
     """Number of tasks that were trained together, including this one."""
     down_bytes: int = 0

@@ -5,6 +5,7 @@ import shutil
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 from pandas.testing import assert_frame_equal
 from support import manual
 from torch.nn.functional import cross_entropy
@@ -116,6 +117,16 @@ def test_a_folder_has_the_rows_of_all_its_runs(tmp_path):
 def test_epsilon_does_not_cover_the_table(every):
     run = simulate(FedAvg(weighting="uniform"), rounds=1, privacy=GaussianNoise(), client_eval_every=every)
     assert ("the metrics of clients" in run.guarantee.not_covered) == bool(every)
+
+
+def test_the_clustered_method_works_with_batch_norm():
+    example = manual.snippet_with("class Clustered", "docs/how-to/personal.md").run()
+    x, owner = example["x"], example["owner"]
+    data = fedsim.Dataset.from_arrays(x + 3, (x[:, 0] > 0) ^ (owner % 2), clients=owner, scaling="none")
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(5), torch.nn.Linear(5, 2))
+    problem = fedsim.Classification(data, model, example["Natural"](), client_test=0.2)
+    run = fedsim.simulate(example["Clustered"](), problem, stop=fedsim.Stop(rounds=10), clients=10)
+    assert run.metrics.personal_accuracy.iloc[-1] > 0.9
 
 
 def test_own_models_give_a_clustered_method_the_score_of_its_groups():
