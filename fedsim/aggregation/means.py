@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.aggregation.verdicts import note_weighted
 from fedsim.client import LocalSGD
 from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
@@ -29,7 +30,11 @@ def reply_weights(replies: Sequence[Reply], weighting: str) -> list[float]:
     Args:
         replies: updates of clients with ``n_i`` training examples.
         weighting: ``"samples"`` for the weights ``n_i / sum_j n_j``, ``"uniform"`` for equal weights.
+
+    Raises:
+        ConfigError: for a reply that was passed to ``fed.reject``.
     """
+    note_weighted(replies)
     by_samples = check_choice("weighting", weighting, WEIGHTINGS) == "samples"
     counts = [reply.samples if by_samples else int(reply.samples > 0) for reply in replies]
     total = sum(counts)

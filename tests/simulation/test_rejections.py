@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import numpy as np
 import pytest
 import torch
@@ -14,9 +16,13 @@ from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.data.partitions import Natural
 from fedsim.devices import Faults
 from fedsim.devices.edge_servers import Edges
+from fedsim.strategies.fedadmm import FedADMM
+from fedsim.strategies.fedamd import FedAMD
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentumVR
+from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.feddyn import FedDyn
+from fedsim.strategies.mifa import FedVARP
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.strategies.scaffold_m import ScaffoldMomentumVR
 from fedsim.strategies.spiderboost import SpiderBoost
@@ -107,6 +113,85 @@ def test_such_a_round_leaves_the_state_of_the_server(method):
             return fed.model
 
     assert hashes(simulate(Unguarded(RULE))) == hashes(simulate(Skips(RULE)))
+
+
+@pytest.mark.parametrize("method", [FedAvg, Scaffold, FedDyn, FedADMM, FedAMD, FedVARP])
+@pytest.mark.parametrize("kept", [0, 3])
+def test_a_rejected_update_cannot_be_handed_on(method, kept):
+    class HandsOn(method):
+        def aggregate(self, fed, replies):
+            for reply in replies[kept:]:
+                fed.reject(reply, "outlier")
+            return super().aggregate(fed, [dataclasses.replace(reply) for reply in replies])
+
+    with pytest.raises(fedsim.ConfigError, match=r"aggregate\(\) got the update of task \d after fed.reject"):
+        simulate(HandsOn(RULE), norm=nn.LayerNorm)
+
+
+def test_a_rejected_update_cannot_be_weighted_by_an_asynchronous_server():
+    class Buffers(FedBuff):
+        def on_reply(self, fed, reply):
+            self.buffer.append(reply)
+            if len(self.buffer) == 3:
+                fed.reject(self.buffer[0], "outlier")
+                fed.publish(fed.model + fedsim.mean_update(self.buffer, "uniform"), used=self.buffer[1:])
+
+    with pytest.raises(fedsim.ConfigError, match=r"reply_weights\(\) got the update"):
+        simulate(Buffers(RULE))
+
+
+def test_a_trial_with_an_update_may_lead_to_its_rejection_but_is_not_published():
+    class Tries(Defence):
+        def aggregate(self, fed, replies):
+            trial = FedAvg.aggregate(self, fed, replies)
+            model = super().aggregate(fed, replies)
+            return trial if self.server_lr < 1 else model
+
+    assert hashes(simulate(Tries(RULE))) == hashes(simulate(Defence(RULE)))
+    with pytest.raises(fedsim.ConfigError, match="returns a model with a rejected update"):
+        simulate(Tries(RULE, server_lr=0.5))
+
+
+class Filters(FedAvg):
+    def aggregate(self, fed, replies):
+        fedsim.mean_update(replies, "uniform")  # as if to compare each update with it
+        return super().aggregate(fed, [reply for reply in replies if reply.client != 0])
+
+
+class FiltersAlone(fedsim.Synchronous):
+    def aggregate(self, fed, replies):
+        return fed.model + fedsim.mean_update([reply for reply in replies if reply.client != 0], "samples")
+
+
+@pytest.mark.parametrize("method", [Filters, FiltersAlone])
+def test_filtering_alone_stops_a_model_with_running_statistics(method):
+    with pytest.raises(fedsim.ConfigError, match=r"leaves out the update of task 0.*fed\.reject.*fed\.accept"):
+        simulate(method(RULE))
+    filtered, defended = (simulate(each(RULE), norm=nn.LayerNorm) for each in (method, Defence))
+    torch.testing.assert_close(filtered.model, defended.model)
+
+
+@pytest.mark.parametrize("way", ["accept", "mean_update"])
+def test_a_strategy_may_use_some_updates_itself(way):
+    class Splits(FedAvg):
+        def aggregate(self, fed, replies):
+            own = replies[0]["delta"]
+            if way == "accept":
+                fed.accept(replies[:1])
+            else:
+                own = fedsim.mean_update(replies[:1], "uniform")
+            return (3 * super().aggregate(fed, replies[1:]) + fed.model + own) / 4
+
+    torch.testing.assert_close(*(simulate(each(RULE, "uniform")).model for each in (Splits, FedAvg)))
+
+
+def test_a_copy_of_fedamd_hands_on_all_updates_of_one_job():
+    class Copy(FedAMD):
+        def aggregate(self, fed, replies):
+            return FedAMD.aggregate.__wrapped__(self, fed, replies)
+
+    copied, included = (simulate(each(RULE, probability=0.5), rounds=5) for each in (Copy, FedAMD))
+    assert hashes(copied) == hashes(included)
 
 
 def test_the_log_has_the_reason(tmp_path):
