@@ -10,7 +10,7 @@ Server      x^{t+1} = x^t + eta_g sum_{i in S} w_i Delta_i, S the clients whose 
 State       none on clients, d on the server
 Traffic     1 d down, 1 d up per client and round
 Defaults    eta_g = 1 and sample weights, as in the paper. Many other simulators use uniform weights, which changes the
-            objective to the plain mean over clients.
+            objective to the plain mean over clients. A robust ``aggregator`` gets uniform weights, as in its paper.
 Departures  none from the paper
 
 FedAvgM, FedAdam, FedYogi and FedAdagrad are FedAvg with another server optimizer (``server``), which changes the step
@@ -43,7 +43,7 @@ class FedAvg(Synchronous):
     The other arguments are those of :class:`fedsim.Synchronous`.
 
     Args:
-        weighting: weights of updates: samples or uniform.
+        weighting: weights of updates: samples or uniform; auto is uniform with a robust aggregator, else samples.
         server_lr: eta_g, the server learning rate on the mean update.
     """
 
@@ -52,15 +52,25 @@ class FedAvg(Synchronous):
     def __init__(
         self,
         local: LocalSGD | None = None,
-        weighting: str = "samples",
+        weighting: str = "auto",
         server_lr: float = 1.0,
         round: Round | None = None,
         server: PlainStep | None = None,
         aggregator: Mean | None = None,
     ) -> None:
         super().__init__(local, round, server, aggregator)
-        self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
+        self.weighting = check_choice("weighting", weighting, ("samples", "uniform", "auto"))
         self.server_lr = check_number("server_lr", server_lr, above=0)
+
+    @property
+    def weighting(self) -> str:
+        """``samples`` or ``uniform``. The default follows the aggregator, which a subclass may replace."""
+        given: str = vars(self)["weighting"]
+        return self.aggregator.default_weighting if given == "auto" else given
+
+    @weighting.setter
+    def weighting(self, value: str) -> None:
+        vars(self)["weighting"] = value
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g sum_i w_i Delta_i."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import wraps
 from operator import mul
-from typing import Any, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -128,6 +128,8 @@ class Mean(Overridable, Recorded):
     A rule may have state, so each run needs another object.
     """
 
+    default_weighting: ClassVar[str] = "samples"
+    """What ``weighting="auto"`` means for a strategy with this rule."""
     redrawn: bool = False
     """Whether the clients of this round were drawn again, because the first random draw had selected none. Strategies
     set it for :class:`~fedsim.communication.privacy.PrivateMean`, which must not use the updates of a second draw."""

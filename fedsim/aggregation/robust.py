@@ -21,7 +21,7 @@ rule                  result                                                    
 Updates have weights ``w_i`` (by samples, or equal) and discounts ``s_i`` (less than 1 for stale updates). All means and
 medians use them, except the first step of ``NeighbourMean``. Distances between updates are computed without weights and
 discounts, because a discounted update is short and would look like an outlier. A malicious client may claim to have
-many samples, so choose ``strategy.weighting=uniform``.
+many samples, so the weights are equal unless ``strategy.weighting`` is given.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ TINY = 1e-12
 
 class RobustRule(Mean, ABC):
     """Base class of the rules. A subclass defines :meth:`combine`."""
+
+    default_weighting = "uniform"
 
     @override
     @counting_results

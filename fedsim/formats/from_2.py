@@ -38,6 +38,7 @@ OLD_DEFAULTS: list[tuple[str, str, Any]] = [
     *((f"fedsim.strategies.{name}", "schedule_server_lr", False)
       for name in ("afa.AfaCd", "afa.AfaCs", "onebit_adam.OneBitAdam")),
     ("fedsim.strategies.onebit_adam.OneBitAdam", "eps", 1e-8),
+    ("fedsim.strategies.fedavg.FedAvg", "weighting", "samples"),
 ]  # fmt: skip
 """The values that runs get for the settings that they lack. Any other missing setting has today's default."""
 

@@ -5,16 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+import torch
 from support import TESTS, simulate
 from support.every_strategy import NAMES
 
 import fedsim
+from fedsim.aggregation.robust import Median
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import build
 from fedsim.core.randomness import Randomness
+from fedsim.data.partitions import Dirichlet
+from fedsim.problems.models import Logistic
 from fedsim.strategies.afa import AfaCd, AfaCs
 from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedau import FedAU, KnownProbability
+from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentum, FedAvgMomentumVR
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.feddyn import FedDyn
@@ -82,3 +87,35 @@ def test_every_method_takes_weights_by_samples_or_says_why_not(name: str) -> Non
             build(settings | {"weighting": "samples"}, "strategy")
     else:
         assert build(settings | {"weighting": "samples"}, "strategy").weighting == "samples"
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("", "samples"),
+        ("aggregator=median", "uniform"),
+        ("strategy=fedadam aggregator=krum", "uniform"),
+        ("strategy=fedhyper aggregator=norm_bound", "uniform"),
+        ("aggregator=median strategy.weighting=samples", "samples"),
+    ],
+)
+def test_a_command_with_a_robust_rule_has_equal_weights(words: str, expected: str) -> None:
+    assert compose_run(words.split(), TESTS)[0]["strategy"]["weighting"] == expected
+
+
+class SetsMedian(FedAvg):
+    def __init__(self, **settings):
+        super().__init__(**settings)
+        self.aggregator = Median()
+
+
+@pytest.mark.parametrize("make", [SetsMedian, lambda **more: FedAvg(aggregator=Median(), **more)])
+def test_a_robust_rule_has_equal_weights_unless_they_are_given(make) -> None:
+    x = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
+    problem = fedsim.Classification((x, (x[:, 0] > 0).long()), Logistic(), Dirichlet(0.3))
+    auto, uniform, samples = (
+        fedsim.simulate(make(**more), problem, stop=fedsim.Stop(rounds=1), clients=5, cohort=5)
+        for more in ({}, {"weighting": "uniform"}, {"weighting": "samples"})
+    )
+    assert auto.manifest["model_sha256"] == uniform.manifest["model_sha256"] != samples.manifest["model_sha256"]
+    assert [run.setting("strategy.weighting") for run in (auto, samples)] == ["uniform", "samples"]

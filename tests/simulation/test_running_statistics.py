@@ -157,24 +157,11 @@ def test_a_rule_with_state_resumes_with_the_same_bits(tmp_path: Path) -> None:
     assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 2)) == hashes(run())
 
 
-@pytest.mark.parametrize("kind", [FedAvg, FedBuff])
-@pytest.mark.parametrize(
-    ("rule", "weighting", "warnings"), [(Median(), "samples", 1), (Median(), "uniform", 0), (Mean(), "samples", 0)]
-)
-def test_robust_rules_warn_of_sample_weights(
-    kind: Any, rule: Mean, weighting: str, warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    simulate(kind, rule, weighting=weighting)
-    assert caplog.text.count("set strategy.weighting=uniform") == warnings
-
-
-def test_a_deployment_warns_and_combines_statistics_as_a_simulation(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_deployment_combines_statistics_as_a_simulation(tmp_path: Path) -> None:
     speeds = (0.25, 0.625, 1.125)
     grid = grid_of(tmp_path, *IMAGES, "model.batch_norm=true", "aggregator=median", "rounds=2", speeds=speeds)
     run = deployed(grid)
-    assert "set strategy.weighting=uniform" in caplog.text
+    assert run.setting("strategy.weighting") == "uniform"
     assert difference(run.model, simulated(grid, speeds).model) <= 1e-6
 
 
@@ -196,28 +183,71 @@ class OwnModels(FedAvg):
         return self.own[0]
 
 
-def with_batch_norm(strategy: fedsim.Strategy, momentum: float = 0.1, **more: Any) -> fedsim.Run:
+def with_batch_norm(
+    strategy: fedsim.Strategy, momentum: float = 0.1, client_test: float = 0, **more: Any
+) -> fedsim.Run:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4, momentum=momentum), nn.Linear(4, 2))
-    problem = fedsim.Classification((X, Y), model, fedsim.data.Iid(), validation=0)
+    problem = fedsim.Classification((X, Y), model, fedsim.data.Iid(), validation=0, client_test=client_test)
     return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=4), clients=7, cohort=7, **more)
 
 
-@pytest.mark.parametrize(("uploads", "momentum", "warns"), [("delta", 0.1, 1), ("model", 0.1, 0), ("delta", 0.0, 0)])
-def test_own_models_learn_the_statistics_or_get_a_warning(
-    uploads: str, momentum: float, warns: int, caplog: pytest.LogCaptureFixture
-) -> None:
+class DeclaredModels(OwnModels):
+    def own_models(self, fed: Any) -> dict[int, Tensor]:
+        return dict(enumerate(self.own))
+
+
+@pytest.mark.parametrize(
+    ("kind", "uploads", "momentum"),
+    [(OwnModels, "model", 0.1), (OwnModels, "delta", 0), (DeclaredModels, "delta", 0.1)],
+)
+def test_own_models_learn_the_statistics(kind: Any, uploads: str, momentum: float) -> None:
     rule = fedsim.LocalSGD(steps=2)
-    run = with_batch_norm(OwnModels(rule.replace(uploads=uploads), "uniform"), momentum)
-    assert caplog.text.count('replace(uploads="model")') == warns
-    if not warns:
-        torch.testing.assert_close(run.model, with_batch_norm(FedAvg(rule, "uniform"), momentum).model)
+    method = kind(rule.replace(uploads=uploads), "uniform")
+    run, expected = (with_batch_norm(each, momentum) for each in (method, FedAvg(rule, "uniform")))
+    torch.testing.assert_close(run.model, expected.model)
+    if momentum:
+        torch.testing.assert_close(method.own[0, -8:-4], expected.model["1.running_mean"])
 
 
-def test_an_edge_that_still_has_the_first_model_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_own_models_learn_the_same_statistics_after_a_resume(tmp_path: Path) -> None:
+    def run(**more: Any) -> fedsim.Run:
+        return with_batch_norm(DeclaredModels(), compression=fedsim.TopK(0.5), **more)
+
+    assert hashes(interrupted(run, tmp_path, lambda sim: sim.round == 2)) == hashes(run())
+
+
+class OnlyEvaluated(FedAvg):
+    def start(self, fed: Any) -> None:
+        self.own = fed.model
+
+    def aggregate(self, fed: Any, replies: Any) -> Tensor:
+        self.own += replies[0]["delta"]
+        return super().aggregate(fed, replies)
+
+    def own_models(self, fed: Any) -> dict[int, Tensor]:
+        return {0: self.own}
+
+
+class OnlyViewed(OnlyEvaluated):
+    own_models = FedAvg.own_models
+
+    def views(self, fed: Any) -> dict[str, Tensor]:
+        return {"global": fed.model, "own": self.own}
+
+
+@pytest.mark.parametrize(
+    ("kind", "model"), [(OwnModels, "start model of client"), (OnlyEvaluated, "own model"), (OnlyViewed, "view 'own'")]
+)
+def test_models_that_never_learn_the_statistics_stop_the_run(kind: Any, model: str) -> None:
+    with pytest.raises(fedsim.ConfigError, match=rf'{model}.*initial BatchNorm statistics.*replace\(uploads="model"\)'):
+        with_batch_norm(kind(), client_test=0.3)
+
+
+def test_an_edge_may_still_have_the_first_model() -> None:
     system = fedsim.System(UniformCompute(), edges=Edges(count=3))
-    with_batch_norm(HierFAVG(edge_rounds=4, cloud="buffered", buffer_size=2), system=system)
-    assert "initial BatchNorm statistics" not in caplog.text
+    run = with_batch_norm(HierFAVG(edge_rounds=4, cloud="buffered", buffer_size=2), system=system)
+    assert run.model["1.running_mean"].all()
 
 
 OLD_STARTS = {
@@ -231,7 +261,7 @@ OLD_STARTS = {
 
 
 @pytest.mark.parametrize("start", OLD_STARTS)
-def test_an_old_global_model_gets_no_warning(start: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_old_global_model_may_have_the_initial_statistics(start: str) -> None:
     models = []
 
     class Delayed(FedAvg):
@@ -240,4 +270,3 @@ def test_an_old_global_model_gets_no_warning(start: str, caplog: pytest.LogCaptu
             return fed.dispatch(clients, start=OLD_STARTS[start](models))
 
     assert with_batch_norm(Delayed()).model["1.running_mean"].all()
-    assert "initial BatchNorm statistics" not in caplog.text
