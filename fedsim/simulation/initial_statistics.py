@@ -55,7 +55,7 @@ class InitialStatistics(Account):
     @override
     def on_evaluation(self, sim: AccountedRun, views: Mapping[str, Tensor]) -> None:
         for name, view in views.items():
-            for row, model in enumerate(torch.atleast_2d(view)):
+            for row, model in enumerate(view.reshape(-1, sim.layout.size)):
                 self._check(sim, f"model {row} of the view '{name}'", model)
         if sim.version and sim.problem.client_parts and sim.strategy.redefines(Strategy, "own_models"):
             for client, model in sim.strategy.own_models(sim).items():

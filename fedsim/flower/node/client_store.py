@@ -71,13 +71,7 @@ class ClientStore:
         """
         accepted = list(accepted)
         not_discarded = {*accepted, *undecided}
-        for task, name in self._newer(f"{FEEDBACK}."):
-            if task not in not_discarded:
-                del self.records[name]
-            elif task in accepted:
-                self.records[FEEDBACK] = self.records[name]
-                for older in [each for number, each in self._newer(f"{FEEDBACK}.") if number <= task]:
-                    del self.records[older]
+        self._resolve_feedback(accepted, not_discarded)
         begun = int(str(self.records[_BEGUN]["task"])) if _BEGUN in self.records else -1
         for task, name in self._newer(PENDING):
             if task not in not_discarded:
@@ -93,6 +87,15 @@ class ClientStore:
                         self.records[CURRENT] = ArrayRecord({**self.records.get(CURRENT, {}), **state})
                         self._remove_from_older(older, state, PENDING)
                 self.records[STATE_CHANGES] = ConfigRecord({"count": self.state_changes() + 1})
+
+    def _resolve_feedback(self, accepted: list[int], not_discarded: set[int]) -> None:
+        pending = self._newer(f"{FEEDBACK}.")
+        last_used = max((task for task, _ in pending if task in accepted), default=-1)
+        for task, name in pending:
+            if task == last_used:
+                self.records[FEEDBACK] = self.records[name]
+            if task <= last_used or task not in not_discarded:
+                del self.records[name]
 
     def _newer(self, *prefixes: str) -> list[tuple[int, str]]:
         """Return the task and the name of each record with one of these prefixes, the oldest task first."""
