@@ -776,7 +776,7 @@ class Lifecycle:
     def _use_of_rejected_state(self, reply: Reply) -> ConfigError:
         return ConfigError(
             f"{type(self.sim.strategy).__name__} rejects an update of client {reply.client} and uses a later one that "
-            "began from its state, so the server's copy of this state would be wrong. Reject a client's updates in the "
+            "began from its state, so the server's copy of this state is wrong. Reject a client's updates in the "
             "order of their arrival, and drop those that on_lost names. If the server has no copy, list the state's "
             "names in unmirrored_state of the local rule"
         )

@@ -72,10 +72,14 @@ def test_the_strategy_is_told_of_rejected_successors_and_may_reject_them_again()
     assert strategy.lost == [(1, "rejected"), (2, "rejected")]
 
 
-@pytest.mark.parametrize("script", ["run | run | use 1, reject 0, run", "run | run | reject 0, use 1, run"])
-def test_using_an_update_from_rejected_state_is_an_error(script):
-    with pytest.raises(fedsim.ConfigError, match="the server's copy of this state would be wrong"):
-        follow(script)
+def test_a_successor_that_was_rejected_cannot_be_used():
+    with pytest.raises(fedsim.ConfigError, match="drop those that on_lost names"):
+        follow("run | run | reject 0, use 1, run")
+
+
+def test_a_rejection_after_the_use_of_a_successor_is_reported(caplog):
+    follow("run | run | use 1, reject 0, run")
+    assert "the server's copy of this state is wrong" in caplog.text
 
 
 @pytest.mark.parametrize("name", FEEDBACK_SCRIPTS)
