@@ -65,8 +65,8 @@ class FedAvg(Synchronous):
     @property
     def weighting(self) -> str:
         """``samples`` or ``uniform``. The default follows the aggregator, which a subclass may replace."""
-        given: str = vars(self)["weighting"]
-        return self.aggregator.default_weighting if given == "auto" else given
+        given: str = vars(self).get("weighting", "auto")
+        return getattr(self.aggregator, "default_weighting", "samples") if given == "auto" else given
 
     @weighting.setter
     def weighting(self, value: str) -> None:

@@ -119,3 +119,9 @@ def test_a_robust_rule_has_equal_weights_unless_they_are_given(make) -> None:
     )
     assert auto.manifest["model_sha256"] == uniform.manifest["model_sha256"] != samples.manifest["model_sha256"]
     assert [run.setting("strategy.weighting") for run in (auto, samples)] == ["uniform", "samples"]
+
+
+def test_a_function_as_the_aggregator_gets_weights_by_samples() -> None:
+    method = FedAvg()
+    method.aggregator = fedsim.weighted_sum
+    assert method.weighting == "samples"
