@@ -25,7 +25,6 @@ from fedsim.communication.privacy import PrivateMean
 from fedsim.core.arguments import Calls
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import argument_defaults
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.vectors import SUMMAND_REMEDY, Summand, SummandError, same_values
 from fedsim.federation import Reply
@@ -170,10 +169,3 @@ def _number_at(value: Any, path: str) -> Any:
     for name in path.split("."):
         value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
     return value if value is not None and isinstance(value, (float, int, Real)) else None
-
-
-def how_to_set(strategy: Strategy, name: str, value: str) -> str:
-    """Return the advice to change a setting, which the constructor of a user's subclass may not take."""
-    if name in argument_defaults(type(strategy)):
-        return f"set strategy.{name}={value}"
-    return f"let {type(strategy).__name__} pass {name}={value} to its base class"
