@@ -45,7 +45,8 @@ def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given
         ConfigError: if a class cannot be imported, or the optimizer cannot be built.
     """
     strategy = _class_of(config, "strategy")
-    if strategy is None or not_accepted(config["strategy"], ["local"]):
+    trains = getattr(_class_of(config, "problem"), "trains", True)
+    if strategy is None or not_accepted(config["strategy"], ["local"]) or not trains:
         return SGD_RATE
     optimizer = Optimizer()
     if "optimizer" in parameters(config["local"]["_target_"], "local._target_"):

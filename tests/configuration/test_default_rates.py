@@ -52,6 +52,7 @@ PRETRAINED = "model=huggingface model.name=x"
         *((command, 0.01) for command in ("experiment=plain.yaml", "experiment=listed.yaml", "strategy=mine")),
         *((f"strategy=fedamd {more}", 0.1) for more in ("local.lr=0.1", "experiment=rated.yaml", "local=rated")),
         ("strategy=fedamd optimizer=adam", 0.001),
+        ("strategy=fedamd problem=none", 0.1),
         ("strategy=async_fedavg server=adam", 0.0003),
         ("strategy=fedit model=logistic", 0.03),
         ("strategy=fedit strategy.rank=2", 0.0075),

@@ -49,7 +49,7 @@ def apply_default_rate(strategy: Strategy, problem: Problem, stored: float | Non
     """Give a learning rate to the rules of a strategy that were given none: a ``stored`` run's, or the default."""
     model = getattr(problem, "model", None)
     for job, rule in list(strategy.jobs.items()):
-        if has_default_rate(rule):
+        if has_default_rate(rule) and getattr(problem, "trains", True):
             given = _given_settings(strategy) if has_own_defaults(type(strategy)) else {}
             rate = stored or default_rate(type(strategy), given, rule.optimizer, type(model), attributes_of(model))
             if rate is not None and (stored is not None or rate != rule.lr):
