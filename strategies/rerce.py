@@ -345,7 +345,9 @@ class RERCECLU(RERCE):
                 z^{n+1} = the mean of the last q_k of all clients. In the first step all clients send q_k = 2 x_k - z^0.
     State       3 d on a client (also r_k), N d on the server (all q_k)
     Traffic     1 d down, 1 d up per selected client; in the first step 1 d up from every client
-    Defaults    4 clients are selected per step, as in the authors' script; ``cohort`` has no effect
+    Defaults    4 clients are selected per step, as in the authors' script; ``cohort`` has no effect. Errors of
+                inexact or stochastic steps stay in z, and a neural network diverges. So the default problem is
+                ``least_squares``, with 50 steps on all examples.
     Departures  A client that is offline makes no step.
 
     Args:
@@ -368,6 +370,13 @@ class RERCECLU(RERCE):
         super().__init__(local, rho, solver, uplink_noise, downlink_noise, weighting)
         self.jobs["continue"] = self.jobs["train"].replace(selected=False, uplink_noise=0.0)
         self.selected = check_int("selected", selected, minimum=1)
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        if given.get("strategy.solver") == "exact" or "local.epochs" in given:
+            return {"problem": "least_squares"}
+        return {"problem": "least_squares", "local.steps": 50, "local.batch_size": 1000}
 
     @override
     def unused_settings(self) -> dict[str, str]:

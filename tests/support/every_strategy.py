@@ -138,7 +138,7 @@ LONG_OTHERWISE = {
     "fedcompass": ["clients=20"],  # a client's first update counts 1 / clients at once, so it is slow off the mark
     # Their server's model is the mean of those it asks.
     "rerce": ["clients=20", "cohort=20", "local.batch_size=50"],
-    "rerce_clu": ["clients=20", "strategy.selected=20", "local.batch_size=50"],
+    "rerce_clu": ["model=mlp", "clients=20", "strategy.selected=20", "local.batch_size=50"],
     "sa_srrw": ["topology=exponential", "clients=20", "local.steps=5", "strategy.step_decay=0.6"],
     "single_merge": ["clients=20"],
 }
