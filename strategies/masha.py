@@ -17,6 +17,7 @@ State       1 d on a client (F_m(w)), 3 d on the server (z, w, F(w)); MASHA2 als
 Traffic     k = share * d numbers down and up per client and step, 1 d down and up for every new anchor
 Defaults    k = d / 5, gamma = 0.1, and 1 - tau = k / d, so that new anchors cause on average as much traffic as steps.
             The theorems need a gamma of at most about sqrt(1 - tau) / (2 L sqrt(d / k)), L the Lipschitz constant of F.
+            The default problem is ``bilinear``: this gamma is too large for a neural network.
 Departures  Clients compute z themselves from what the server has sent in all earlier steps, so all of them must be
             available in every step. The exchange of F(w) for a new anchor takes time, but does not count as a round.
 """
@@ -25,6 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
@@ -151,6 +153,11 @@ class Masha1(Strategy):
         """Number of steps so far; each is a round of the run."""
         self.job = "anchor"
         """What the clients compute now: ``anchor`` for F_m(w), or ``train`` for a step."""
+
+    @classmethod
+    @override
+    def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
+        return {"problem": "bilinear", "clients": 10}
 
     def make_codec(self) -> Compression:
         """Return the compression of the clients' and the server's messages."""

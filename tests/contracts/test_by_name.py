@@ -28,7 +28,7 @@ PRESET_NAMES = {name for name, path in choices("strategy", TESTS).items() if pre
 CHEAPER = {
     **dict.fromkeys(("fzoos", "slim_kl"), ("rounds=2",)),
     **dict.fromkeys(("diloco", "async_diloco"), ("cohort=2",)),
-    **dict.fromkeys(("masha1", "masha2", "gc", "m_sgc", "sr_sgc"), ("clients=20",)),
+    **dict.fromkeys(("gc", "m_sgc", "sr_sgc"), ("clients=20",)),
     # With ten clients an epoch has ten times as many steps, which is too many at the rate and momentum of DFedAvgM.
     **dict.fromkeys((*(PEERS - {"dfedavgm"}), "single_merge", "local"), ("clients=10",)),
     **dict.fromkeys(("fedpe", "fedpg"), ("rounds=10",)),
