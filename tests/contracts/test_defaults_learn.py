@@ -14,7 +14,7 @@ FEWER = {
 }
 """With their default number of tasks, these take a quarter of an hour or more."""
 
-ERROR_LEFT = {"one_byte": 0.8, "fedpe": 0.9, "fedpg": 0.9, "slim_kl": 0.9, "local": 1.0}
+ERROR_LEFT = {"one_byte": 0.8}
 """The share of the first error that may remain, where it is not a half."""
 
 ACCURACIES = {
@@ -37,7 +37,9 @@ def whole_run(strategy, *overrides, out):
 @pytest.mark.parametrize("name", sorted(choices("strategy", TESTS).keys() - {"flower"}))
 def test_a_strategy_learns(name, tmp_path):
     done = whole_run(name, *FEWER.get(name, "").split(), out=tmp_path)
-    if "accuracy" in done.metrics and name not in ERROR_LEFT:
+    if name == "local":  # the test set has classes that a client's model has never seen
+        assert last_accuracy(done) > 0.35
+    elif "accuracy" in done.metrics and name not in ERROR_LEFT:
         assert last_accuracy(done) > 0.45
         assert done.metrics.loss.iloc[-3:].mean() < done.metrics.loss.iloc[0]
     else:

@@ -203,7 +203,7 @@ def test_faster_devices_get_larger_ranks(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("alpha", "warns"), [(4, False), (16, True)])
 def test_long_steps_of_small_ranks_get_a_warning(alpha: int, warns: bool, caplog: pytest.LogCaptureFixture) -> None:
-    strategy = LoRA(merge="svd", alpha=alpha, ranks=[4, 8])
+    strategy = LoRA(fedsim.LocalSGD(lr=0.1), merge="svd", alpha=alpha, ranks=[4, 8])
     fedsim.simulate(strategy, problem(), stop=fedsim.Stop(rounds=1), clients=2, cohort=2)
     assert ("clients of rank 4 train as with the rate" in caplog.text) == warns
 
