@@ -71,7 +71,7 @@ def hold_out(problem: Supervised, client: int, shares: Mapping[str, float], has_
     parts = np.select([draws < test, draws >= 1 - validation], HELD_OUT_PARTS, "training")
     if "training" not in parts:
         parts[:] = "training"
-    problem._split = split = _NodeSplit(parts, np.arange(problem.clients) == client)
+    problem._split = split = NodeSplit(parts, np.arange(problem.clients) == client)
     if has_test_part:
         problem._given_tests = DisjointSpread(np.full(len(problem.test_y), client), problem.clients)
     problem.samples = split.training
@@ -105,7 +105,7 @@ def _bytes_of_rows(values: Tensor) -> Iterable[bytes]:
     return (each.tobytes().rstrip(b"\0") for each in rows)
 
 
-class _NodeSplit(ClientSplit):
+class NodeSplit(ClientSplit):
     """The parts of the one client that ``is_holder [clients]`` marks, given the name of each example's part."""
 
     def __init__(self, parts: NDArray[np.str_], is_holder: NDArray[np.bool_]) -> None:
