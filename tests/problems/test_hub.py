@@ -19,7 +19,7 @@ from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.repeats import shown_texts
-from fedsim.flower.node.learner import _build_learner
+from fedsim.flower.node.learner import _kept_learner
 from fedsim.problems.pretrained.hub import commit_of, image_settings, load
 
 pytestmark = [needs("transformers"), needs("peft")]
@@ -44,7 +44,7 @@ def cache(tmp_path, monkeypatch):
     (REPOSITORY / "refs").mkdir()
     move_main(OLD)
     reviews(30).to_csv("reviews.csv", index=False)
-    _build_learner.cache_clear()
+    _kept_learner.cache_clear()
 
 
 def move_main(commit):
@@ -78,7 +78,7 @@ def test_the_nodes_and_the_restarted_server_of_a_deployment_keep_the_commit(tmp_
     grid = grid_of(tmp_path, *settings)
     killed(grid, lambda deployment: deployment.version == 1)
     move_main(NEW)
-    _build_learner.cache_clear()
+    _kept_learner.cache_clear()
     resumed = deployed(grid)
     assert (resumed.manifest["hub_commit"], resumed.manifest["model_sha256"]) == (OLD, whole.manifest["model_sha256"])
 

@@ -21,8 +21,8 @@ def site_table(site, rows=None):
 
 
 def give(grid, site, table):
-    """Let a node read this table from its next message on. The path is new, because this process caches learners."""
-    path = grid.folder / f"{site}-{len(table)}.csv"
+    """Let a node read this table from its next message on."""
+    path = grid.folder / f"{site}.csv"
     table.to_csv(path, index=False)
     grid.nodes[1000 + site].config["data"] = str(path)
 
