@@ -96,7 +96,7 @@ assert (together["steps"] == together["steps_deployed"]).all()
 
 # %% [markdown]
 # The node measures the time of its local steps, and the superlink that of the download and the upload. The rest is the
-# fixed time of a task, mostly the start of its process. Here it is far longer than the steps, so the time of a step
+# fixed time of a task, mostly Flower's polls and requests. Here it is far longer than the steps, so the time of a step
 # alone does not predict this machine. After two or more rounds, `fedsim calibrate deployed` writes a table of devices
 # with both times, and prints the command that simulates other strategies on them.
 

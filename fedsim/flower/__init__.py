@@ -12,7 +12,7 @@ Superlink and supernode are programs of Flower. Server app and client app are co
 
 - ``server_app`` starts a run, with the code in ``server/``;
 - ``client_app`` trains the tasks of one client, with the code in ``node/``; ``mods`` adds Flower's mods;
-- ``guard`` starts a superlink or a supernode, and ``task_process`` a node's task, with the code in ``programs/``.
+- ``guard`` starts a superlink or a supernode, and ``task_process`` serves its tasks, with the code in ``programs/``.
 
 ``launch/`` writes the files of a deployment and starts local processes. The rest is shared:
 

@@ -1,7 +1,7 @@
 """The node side of a deployment: the Flower ``ClientApp`` that trains the tasks of one client.
 
-Each node runs a supernode, a program of Flower that receives messages from the deployment's server. For each message,
-the supernode starts a new process, which runs this code and returns one reply. There are four kinds of messages:
+Each node runs a supernode, a program of Flower that receives messages from the deployment's server. ``fedsim
+supernode`` runs this code in one process for each run. It returns one reply to each of four kinds of messages:
 
 * ``describe``: the reply says which client the node is, how much data it has, and how fast it is.
 * ``train``: the node trains one task, and the reply has the task's update. The message has a
@@ -218,7 +218,7 @@ def _train_with_state(
     store.put_pending(request.task, result.state)
     payload, channel = result.payload, learner.channel
     if channel.handles_updates:
-        # The channel is new in each process, so the store keeps the client's feedback vectors between tasks.
+        # The store keeps the client's feedback vectors, because the next task may have another process.
         channel.feedback_vectors[request.client] = store.feedback_vectors()
         channel.is_summed = has_mirrored_vector(learner.jobs.values(), learner.problem.layout)
         statistics = channel.take_statistics(payload)

@@ -24,12 +24,13 @@ import os
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
-from fedsim.flower import internals, task_process
+from fedsim.flower import internals
 from fedsim.flower.programs import node_clock
 from fedsim.flower.programs.expiry import watch_certificate
 from fedsim.flower.programs.lost_answers import (
@@ -40,6 +41,7 @@ from fedsim.flower.programs.lost_answers import (
 )
 from fedsim.flower.programs.proxies import without_proxy
 from fedsim.flower.programs.reply_filter import ReplyFilter, with_headers
+from fedsim.flower.programs.task_runner import TaskRunner
 from fedsim.flower.programs.transfer_times import TransferClock
 
 logger = logging.getLogger("flwr")
@@ -74,6 +76,8 @@ STATE_VARIABLE = "FEDSIM_NODE_STATE"
 
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 """Linux's tables of TCP sockets and their owners."""
+
+_USER_CHECK = "fedsim.is_same_user"
 
 
 def superlink(arguments: Iterable[str]) -> int:
@@ -121,10 +125,10 @@ def supernode(arguments: Iterable[str]) -> int:
     _install_guard("supernode_app", SUPERNODE_PATHS)
     internals.wrap_here("retries_of_node", retrying_lost_connections)
     internals.wrap_here("node_signs", waiting_for_uploads)
-    os.environ.setdefault(STATE_VARIABLE, str(_home() / "fedsim"))  # the processes of the tasks inherit it
+    os.environ.setdefault(STATE_VARIABLE, str(_home() / "fedsim"))  # the process of the tasks inherits it
     os.environ.setdefault(internals.CHUNK_VARIABLE, str(UPLOAD_CHUNK_BYTES))
-    task_process.install(_home() / "fedsim-programs")
-    node_clock.follow_superlink(_home() / "fedsim-clock")
+    TaskRunner().install()
+    node_clock.follow_superlink()
     internals.wrap_here("node_signs", waiting_to_join)
     watch_certificate("--root-certificates")
     program()
@@ -167,9 +171,17 @@ def _install_guard(factory: str, public_paths: str, max_bytes: _Limit = None) ->
     def configure_guarded(config: Any, app: Any, *args: Any, **kwargs: Any) -> None:
         if not isinstance(app, Guard):
             raise internals.changed("would start its server without fedsim's access control")
-        configure(config, app, *args, **kwargs)
+        configure(config, app, *args, **kwargs | {"http": _new_connection})
 
     internals.wrap_here("web_server_config", lambda _: configure_guarded)
+
+
+def _new_connection(app_state: dict[str, Any], **arguments: Any) -> Any:
+    """Return the web server's object for one connection. Its requests, and no others, share a check of their user.
+
+    Ports cannot identify a connection, because another user may get the same ones after its end.
+    """
+    return internals.web_connection(app_state=app_state | {_USER_CHECK: cache(is_same_user)}, **arguments)
 
 
 class Guard:
@@ -187,10 +199,11 @@ class Guard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
+        check = scope.get("state", {}).get(_USER_CHECK, is_same_user)
         if scope["type"] == "http" and self.public_paths.fullmatch(scope["path"]):
             await self._forward_limited(scope, receive, send)
         # "lifespan" is no request: the web server itself says that it starts or stops.
-        elif scope["type"] == "lifespan" or is_same_user(scope.get("client"), scope.get("server")):
+        elif scope["type"] == "lifespan" or check(scope.get("client"), scope.get("server")):
             await self.app(scope, receive, send)
         else:
             logger.warning(

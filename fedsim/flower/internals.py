@@ -54,6 +54,9 @@ NAMES = {
     "flwr_exit": "flwr.supercore.exit:flwr_exit",
     "CONNECTION_ERROR": "flwr.supercore.exit:ExitCode.SUPERNODE_CONNECTION_ERROR",
     "flwr_clientapp": "flwr.supernode.cli.flwr_clientapp:flwr_clientapp",
+    "exit_handlers": "flwr.supercore.exit.exit_handler:trigger_exit_handlers",
+    "EXIT_SIGNALS": "flwr.supercore.exit.signal_handler:SIGNAL_TO_EXIT_CODE",
+    "node_stores": "flwr.supernode.start_client_internal:_insert_message",
     "fleet_handlers": "flwr.superlink.servicer.fleet.fleet_handlers",
     "runtime_handlers": "flwr.superlink.servicer.runtime.runtime_handlers",
     # The following names are replaced, by `wrap` or `replaced`.
@@ -67,9 +70,11 @@ NAMES = {
     "node_activates": "flwr.superlink.servicer.fleet.fleet_handlers:activate_node",
     "retries_of_node": "flwr.supernode.fleet_http_connection:make_simple_http_retry_invoker",
     "clock_of_node": "flwr.supernode.start_client_internal:time",
+    "processes_of_node": "flwr.supernode.start_client_internal:subprocess",
+    "node_receives": "flwr.supernode.start_client_internal:_pull_and_store_message",
+    "exit_of_task": "flwr.supernode.runtime.run_clientapp:flwr_exit",
     "clock_of_flower": "flwr.supercore.date:datetime",
     "node_signs": "flwr.supernode.node_auth_http_interceptor:NodeAuthHttpInterceptor.intercept",
-    "loader_of_apps": "flwr.supernode.runtime.run_clientapp:get_load_client_app_fn",
     "server_pulls_messages": "flwr.superlink.servicer.runtime.runtime_handlers:pull_messages",
     "sleep_for_nodes": "flwr.serverapp.strategy.strategy_utils:sleep",
     "run_fl": "flwr.server.compat.app:run_fl",
@@ -85,6 +90,7 @@ NAMES = {
     "manager_waits": "flwr.server:SimpleClientManager.wait_for",
     # Flower starts its web servers itself, and the guard must see each of them.
     "web_server_config": "uvicorn:Config.__init__",
+    "web_connection": "uvicorn.protocols.http.auto:AutoHTTPProtocol",
     # Only this hook sees which module imports `time`. The finders of `sys.meta_path` are not asked for loaded modules.
     "import_statement": "builtins:__import__",
     # The following methods are called on objects that Flower passes to fedsim.
@@ -112,8 +118,8 @@ USED_WHILE_SERVING = (
 CHUNK_VARIABLE = "FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE"
 """The environment variable that sets ``ARRAY_CHUNK_BYTES`` in the processes that are started later."""
 
-TASK_PROGRAM = "flwr-clientapp"
-"""The program that a supernode looks up in ``PATH`` and starts for each message."""
+INSTALL_OPTION = "--allow-runtime-dependency-installation"
+"""The option with which a supernode installs the packages of an app for each task."""
 
 
 def __getattr__(name: str) -> Any:
@@ -213,6 +219,22 @@ def skip_node_programs() -> None:
     name = NAMES["flower_supernode"].partition(":")[0]
     if name not in sys.modules and (spec := find_spec(name)) is not None:
         sys.modules[name] = module_from_spec(spec)
+
+
+def stored_messages(state: Any) -> list[Message]:
+    """Return the messages in the state of a supernode: that of its present task, and the reply if there is one."""
+    return [entry.message for entry in list(state.msg_store.values())]
+
+
+def reply_with_crash(message: Message, state: Any) -> None:
+    """Store an error as the reply to a message in the state of a supernode, in place of any incomplete reply."""
+    from flwr.app import Error, Message
+
+    for each in stored_messages(state):
+        state.object_store.delete(each.metadata.message_id)
+    state.delete_messages()
+    error = Error(_find("ErrorCode").CLIENT_APP_CRASHED, "the process of the task has exited")
+    _find("node_stores")(Message(error, reply_to=message), state, state.object_store)
 
 
 def has_client_fn(app: Any) -> bool:

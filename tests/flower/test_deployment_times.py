@@ -13,8 +13,8 @@ from support.grids import Ticks, deployed, grid_of
 
 import fedsim
 from fedsim.core.randomness import Randomness
-from fedsim.flower import task_process
 from fedsim.flower.programs import transfer_times
+from fedsim.flower.programs.task_runner import ShortWaits
 from fedsim.problems.convex import LeastSquares
 from fedsim.training import TaskInput
 from fedsim.training.backend import trainer_for
@@ -95,17 +95,17 @@ def test_only_delivered_messages_get_files_and_old_ones_are_deleted(tmp_path, mo
     assert transfer_times.take_times("z", origin=8) is None
 
 
-@pytest.mark.parametrize(("poll", "first_sleeps"), [(0.0, [0.3, 0.3]), (0.1, [0.3, 1.0])])
+@pytest.mark.parametrize(("poll", "first_sleeps"), [(0.0, [0.1, 0.1]), (0.1, [0.1, 1.0])])
 def test_a_supernode_polls_often_at_first_unless_polls_are_slow(poll: float, first_sleeps: list) -> None:
     clock, sleeps = Ticks(), []
-    waits = task_process.ShortWaits(SimpleNamespace(monotonic=clock, sleep=clock.sleep))
+    waits = ShortWaits(SimpleNamespace(monotonic=clock, sleep=clock.sleep))
     for seconds in [3] * 300 + [0.5, 3]:
         began = clock()
         waits.sleep(seconds)
         sleeps.append(clock() - began)
         clock.sleep(poll)
     assert sleeps[:2] == pytest.approx(first_sleeps)
-    assert sleeps[-3:] == pytest.approx([3, 0.05, 0.3])
+    assert sleeps[-3:] == pytest.approx([3, 0.5 / 30, 0.1])
 
 
 def test_the_process_of_a_task_imports_no_server_and_no_tables() -> None:

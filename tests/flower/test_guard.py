@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ from types import SimpleNamespace
 import httpx
 import numpy as np
 import pytest
+import uvicorn
 from fastapi import HTTPException
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.app.message import remove_content_from_message
@@ -33,8 +35,9 @@ from flwr.superlink.config_loader import get_federation_manager, get_objectstore
 from flwr.superlink.servicer.fleet import fleet_handlers
 from flwr.superlink.servicer.runtime import runtime_handlers
 
-from fedsim.flower import guard
+from fedsim.flower import guard, internals
 from fedsim.flower.guard import SUPERLINK_PATHS, Guard, ReplyFilter, is_same_user
+from fedsim.flower.launch.local import free_ports
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.programs.lost_answers import RepeatedAnswers, retrying_lost_connections
 
@@ -124,6 +127,49 @@ def test_who_leaves_early_is_not_taken_for_root(ending: str) -> None:
 def test_what_is_unknown_is_refused(client: tuple[str, int] | None, looks: str) -> None:
     assert not is_same_user(client, ("127.0.0.1", 8000))
     assert not is_same_user(("127.0.0.1", 8000), None)
+
+
+SAME_PORT = """
+import http.client, os, socket, struct, sys
+port, own_port, user = map(int, sys.argv[1:])
+line = http.client.HTTPConnection("127.0.0.1", port, source_address=("127.0.0.1", own_port))
+"".encode("idna")  # the other user may be unable to import it
+os.setuid(user)
+line.connect()
+line.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # frees the port at once
+for _ in range(3):
+    line.request("GET", "/v1/control/list-runs")
+    answer = line.getresponse()
+    print(answer.status)
+    if answer.read():
+        break
+"""
+
+
+@as_root
+def test_a_connection_is_checked_once_and_another_user_with_its_ports_is_rejected(monkeypatch) -> None:
+    async def app(scope: dict, receive, send) -> None:
+        await send({"type": "http.response.start", "status": 204})
+        await send({"type": "http.response.body"})
+
+    checks = []
+    monkeypatch.setattr(guard, "is_same_user", lambda *ends: checks.append(ends) or is_same_user(*ends))
+    monkeypatch.setattr("flwr.supernode.main.create_app", lambda: app)
+    monkeypatch.setattr(uvicorn.Config, "__init__", uvicorn.Config.__init__)
+    guard._install_guard("supernode_app", guard.SUPERNODE_PATHS)
+    port, own_port = free_ports(2)
+    server = uvicorn.Server(uvicorn.Config(internals.supernode_app(), port=port, lifespan="off", log_config=None))
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        thread = threading.Thread(target=server.run, args=[[listener]])
+        thread.start()
+        try:
+            command = [sys.executable, "-I", "-S", "-c", SAME_PORT, str(port), str(own_port)]
+            answers = [subprocess.check_output([*command, str(user)], text=True).split() for user in (0, OTHER_USER)]
+        finally:
+            server.should_exit = True
+            thread.join()
+    assert answers == [["204"] * 3, ["403"]]
+    assert checks == [(("127.0.0.1", own_port), ("127.0.0.1", port))] * 2
 
 
 # ---- paths -----------------------------------------------------------------------------------------

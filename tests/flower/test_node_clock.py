@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
@@ -22,16 +21,15 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 @pytest.fixture(autouse=True)
-def supernode(tmp_path) -> Iterator[None]:
+def supernode() -> Iterator[None]:
     """A supernode whose clock stands still."""
     still = SimpleNamespace(now=lambda tz: NOW)
     with (
-        mock.patch.dict(os.environ),
         mock.patch.object(node_clock, "datetime", still),
         internals.replaced("node_signs", internals.node_signs),
         internals.replaced("clock_of_flower", SimpleNamespace(datetime=still, UTC=UTC)),
     ):
-        node_clock.follow_superlink(tmp_path / "clock")
+        node_clock.follow_superlink()
         yield
 
 
@@ -54,8 +52,9 @@ def statuses(superlink_time: datetime, knows_key: bool = True, date: str | None 
 def test_a_rejected_node_and_its_tasks_take_the_time_of_the_superlink(ahead: int) -> None:
     own_clock, there = internals.clock_of_flower, NOW - timedelta(seconds=ahead)
     assert (statuses(there), statuses(there)) == ([401, 200], [200])
-    with internals.replaced("clock_of_flower", own_clock):  # as in a new process
-        node_clock.follow_supernode()
+    offset = node_clock.offset_seconds()
+    with internals.replaced("clock_of_flower", own_clock):  # as in the process of the tasks
+        node_clock.shift(offset)
         assert internals.now() == there
     assert statuses(NOW + timedelta(days=1)) == [401, 200]  # one of the clocks was set meanwhile
 
@@ -64,5 +63,4 @@ def test_the_clock_stays_if_it_is_not_the_reason() -> None:
     assert statuses(NOW + timedelta(seconds=100)) == [200]
     assert statuses(NOW, knows_key=False) == [401]
     assert statuses(NOW - timedelta(days=1), date="no date") == [401]
-    node_clock.follow_supernode()
-    assert internals.now() == NOW
+    assert node_clock.offset_seconds() == 0

@@ -38,8 +38,8 @@ class Machines:
         self.started += 1
         return self.processes.launch(Command(f"{self.started} {words[1]}", words, self.server / "deployment/home"))
 
-    def start_node(self, node: int, port: int) -> Process:
-        folder, words = self.root / f"node-{node}", self.of("fedsim", "supernode")[node]
+    def start_node(self, node: int, port: int, program: str = "fedsim supernode") -> Process:
+        folder, words = self.root / f"node-{node}", [*program.split(), *self.of("fedsim", "supernode")[node][2:]]
         (folder / "deployment/nodes").mkdir(parents=True, exist_ok=True)
         for name in ("deployment/authority.pem", f"deployment/nodes/node-{node}.key"):
             (folder / name).write_bytes((self.server / name).read_bytes())

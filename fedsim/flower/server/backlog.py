@@ -11,8 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 MISSES_BEFORE_PING = 2
-"""After a node has missed this many tasks, a ``ping`` finds out whether it is slow or its task was lost. A ping costs
-the node the start of a process."""
+"""After a node has missed this many tasks, a ``ping`` finds out whether it is slow or its task was lost."""
 
 
 @dataclass
