@@ -23,6 +23,7 @@ from experiments.benchmarks import (
     augmented_steps,
     channels_last,
     clipped_steps,
+    deployed_tasks,
     full_size,
     image_folders,
     language_model,
@@ -69,11 +70,13 @@ PARTS = (
     "full_size",
     "distilgpt2",
     "folders",
+    "deployed",
 )
 
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
     "clipped", "full_size", "study", "tuned", "W4", "resnet_bn", "resnet_7x7", "vgg", "subnormals", "augmented",
+    "deployed",
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
@@ -84,6 +87,7 @@ EXAMPLES = """examples:
   python -m experiments.benchmarks --avx2 --repeats 3       as on a processor without AVX-512
   python -m experiments.benchmarks --short                  a minute; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
+  python -m experiments.benchmarks --only deployed --baseline /path/to/release
   python -m experiments.benchmarks --device cuda            the GPU workloads instead
   python -m experiments.benchmarks --only clipped --device cuda:1
 """
@@ -269,7 +273,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--flwr-python", metavar="PATH", help="Python of an environment with flwr[simulation] and torch"
     )
     parser.add_argument("--pfl-python", metavar="PATH", help="Python of an environment with pfl and torch")
+    parser.add_argument("--baseline", type=Path, metavar="DIR", help="for deployed: a folder with fedsim 0.13.0")
     given = parser.parse_args(arguments)
+    if given.baseline is not None and not (given.baseline / "fedsim/conf").is_dir():
+        parser.error(f"--baseline {given.baseline}: must have an installed fedsim, as from pip install --target")
     if given.only == "clipped":
         try:
             available_device("--device", given.device)
@@ -324,6 +331,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     report.add("# Benchmarks")
     with tempfile.TemporaryDirectory() as folder:
         measure(report, given.only, effort, {name: path for name, path in others.items() if path}, Path(folder))
+        if "deployed" in given.only:
+            deployed_tasks.measure_deployed_tasks(report, effort.repeats, given.baseline, Path(folder, "deployed"))
     report.add("## Targets", tables.target_table(report.results))
     if given.update is not None:
         report.update(given.update)
