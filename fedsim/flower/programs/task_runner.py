@@ -61,8 +61,7 @@ class TaskRunner:
     def _run(self, task: Any, state: Any, get_run: Callable[[int], Any]) -> None:
         """Give a task to the process of its run, and wait until the supernode's ``state`` has a reply."""
         (message,) = internals.stored_messages(state)
-        # A node that joins again may have corrected code, and reports the hashes of its files.
-        if task.run_id != self._run_id or message.metadata.message_type == "query.describe":
+        if task.run_id != self._run_id:
             self._stop()
         if self._process is None or self._process.poll() is not None:
             self._process = subprocess.Popen(self._command, stdin=subprocess.PIPE, bufsize=0)
