@@ -18,9 +18,7 @@ from typing import Any, TextIO
 
 from fedsim.flower import internals
 from fedsim.flower.programs import node_clock
-
-EXIT_SECONDS = 2.0
-"""How long the process may take to exit. A task that takes longer is cut off."""
+from fedsim.flower.programs.task_runner import EXIT_SECONDS
 
 
 def main() -> None:

@@ -18,7 +18,9 @@ import httpx
 
 from fedsim.flower import internals
 from fedsim.flower.programs import node_clock
-from fedsim.flower.task_process import EXIT_SECONDS
+
+EXIT_SECONDS = 2.0
+"""How long the process may take to exit. A task that takes longer is cut off."""
 
 CHECK_SECONDS = 10.0
 """Time between two requests for the status of the run. The superlink does not report its end."""
