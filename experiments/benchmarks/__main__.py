@@ -330,9 +330,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     began, report = time.monotonic(), Report(machine=tables.machine())
     report.add("# Benchmarks")
     with tempfile.TemporaryDirectory() as folder:
-        measure(report, given.only, effort, {name: path for name, path in others.items() if path}, Path(folder))
-        if "deployed" in given.only:
-            deployed_tasks.measure_deployed_tasks(report, effort.repeats, given.baseline, Path(folder, "deployed"))
+        pythons = {name: path for name, path in others.items() if path}
+        measure(report, given.only, effort, pythons, Path(folder), given.baseline)
     report.add("## Targets", tables.target_table(report.results))
     if given.update is not None:
         report.update(given.update)
@@ -344,7 +343,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if missed else 0
 
 
-def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mapping[str, str], folder: Path) -> None:
+def measure(
+    report: Report, parts: Sequence[str], effort: Effort, others: Mapping[str, str], folder: Path, baseline: Path | None
+) -> None:
     """Measure some of the ``PARTS``, in the order of the report."""
     if names := [name for name in WORKLOADS if name in parts]:
         measure_workloads(report, names, effort, others, folder)
@@ -390,6 +391,8 @@ def measure(report: Report, parts: Sequence[str], effort: Effort, others: Mappin
         language_model.measure_language_model(report)
     if "folders" in parts:
         image_folders.measure_image_folders(report)
+    if "deployed" in parts:
+        deployed_tasks.measure_deployed_tasks(report, effort.repeats, baseline, folder / "deployed")
 
 
 if __name__ == "__main__":
