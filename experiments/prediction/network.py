@@ -86,7 +86,7 @@ def deploy(machines: Machines, nodes: list[int], arguments: Sequence[str], out: 
     folder = Path("federation").resolve()
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
-    # Without bytecode, each task would compile fedsim again.
+    # Without bytecode, each process would compile fedsim again.
     environment = {"PYTHONDONTWRITEBYTECODE": "", "OMP_NUM_THREADS": "1", "no_proxy": "*"}
     with LocalDeployment(folder, environment) as shells:
         shells.stop()  # the processes with this folder that a killed command has left
