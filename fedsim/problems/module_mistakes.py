@@ -71,13 +71,14 @@ def check_logits(module: nn.Module, batch: Batch, loss: str) -> None:
     """Reject a module that gives a loss of logits the results of a sigmoid or softmax."""
     if loss not in LOSSES_OF_LOGITS:
         return
-    node = None
+    nodes = []
     # No gradient is computed, so the graph need not keep the activations.
     without_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0))
-    with suppress(Exception), restoring(module), evaluation_mode(module), torch.enable_grad(), without_activations:
-        node = batch.forward(module).outputs.grad_fn
+    for is_training in (False, True):  # the loss is also evaluated
+        with suppress(Exception), restoring(module), evaluation_mode(module), torch.enable_grad(), without_activations:
+            nodes.append(batch.forward(module.train(is_training)).outputs.grad_fn)
     for name, instead in _INSTEAD.items():
-        if _last_operations(node) == {name}:
+        if {name} in map(_last_operations, nodes):
             raise ConfigError(
                 f"model: {type(module).__name__} ends in a {name.lower()}, but problem.loss={loss} and the metrics "
                 f"take logits; remove the {name.lower()}, or {instead}"

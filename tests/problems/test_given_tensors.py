@@ -144,6 +144,29 @@ def test_a_loss_of_logits_rejects_probabilities(last, settings, name):
         by_fedsim(problem_of(X, YES, Ending(last), **settings))
 
 
+def test_a_softmax_is_also_rejected_if_only_training_has_it():
+    class OnlyInTraining(Ending):
+        def forward(self, x):
+            return super().forward(x).softmax(1) if self.training else super().forward(x)
+
+    with pytest.raises(ConfigError, match="ends in a softmax"):
+        by_fedsim(problem_of(X, YES, OnlyInTraining(nn.Identity())))
+
+
+def test_metrics_take_the_probabilities_of_a_softmax_as_they_are():
+    def loss(outputs, targets):
+        return nn.functional.nll_loss(outputs.log(), targets)
+
+    module = Ending(nn.Softmax(1))
+    row, out = final(module, X, problem_of(X, YES, module, loss=loss, metrics=["brier_score"]))
+    assert row["brier_score"] == pytest.approx(sk.brier_score_loss(YES[TRAIN:], out[:, 1]))
+
+
+@pytest.mark.parametrize("convert", [np.array, torch.tensor])
+def test_class_weights_may_be_an_array(convert):
+    assert problem_of(X, YES, nn.Linear(6, 2), class_weights=convert([1.0, 3.0])).class_weights == [1.0, 3.0]
+
+
 @pytest.mark.parametrize(
     ("last", "loss"),
     [

@@ -23,7 +23,7 @@ class Predictions:
 
     Args:
         single_output: what the output is, if there is one for each target: a ``logit``; the ``probability`` of yes; or
-            a ``number`` that is close to the class.
+            a ``number`` that is close to the class. The outputs of a softmax are ``probability``, too.
         classes: number of classes, for ``number``; 2 for labels.
         classes_first: whether outputs for sequences are ``[n, classes, positions]``, as torch's losses take them.
         kind: the kind of the targets; None takes floats for numbers, truth values for labels, and all else for classes.

@@ -77,7 +77,7 @@ class Choices(Predictor):
         logits = outputs.movedim(1, -1) if form.classes_first else outputs
         if logits.shape[:-1] != targets.shape:
             raise _no_predictions(outputs, targets)
-        return logits
+        return logits.double().clamp_min(1e-300).log() if form.single_output == "probability" else logits
 
     @override
     def predict(self, logits: Tensor, targets: Tensor) -> Tensor:
@@ -125,7 +125,12 @@ class ClassChoices(Choices):
 
     @override
     def form_for(self, loss: Loss, outputs: Tensor, targets: Tensor, classes: int) -> OutputForm:
-        return _tried_form(loss, outputs, targets, classes)
+        form = _tried_form(loss, outputs, targets, classes)
+        if _is_single(outputs, targets):
+            return form
+        sums = outputs.sum(1 if form.classes_first else -1)
+        follows_softmax = outputs.min() >= 0 and torch.allclose(sums, torch.ones_like(sums), atol=1e-3)
+        return form._replace(single_output="probability") if follows_softmax else form
 
     @override
     def are_right(self, predicted: Tensor, targets: Tensor) -> Tensor:
