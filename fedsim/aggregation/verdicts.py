@@ -19,9 +19,14 @@ class DefenceError(ConfigError):
 
 
 class Verdicts:
-    """What the strategy of one run has done with its updates. All sets have ids of tasks."""
+    """What the strategy of one run has done with its updates. All sets have ids of tasks.
 
-    def __init__(self) -> None:
+    Args:
+        if_left_out: what an update does that is neither combined nor rejected; empty if this does no harm.
+    """
+
+    def __init__(self, if_left_out: str = "") -> None:
+        self._if_left_out = if_left_out
         self.rejected: set[int] = set()
         self.begin_aggregate([])
 
@@ -41,7 +46,7 @@ class Verdicts:
             raise DefenceError(f"{user} got the update of task {min(rejected)} after fed.reject; pass only the others")
         return tasks
 
-    def check_result(self, name: str, model: Tensor, has_statistics: bool) -> None:
+    def check_result(self, name: str, model: Tensor) -> None:
         """Raise an error if ``model``, which the method ``name`` returns, includes an update that it should not."""
         if any(result() is model and tasks & self.rejected for tasks, result in self.aggregated):
             raise DefenceError(f"{name} returns a model with a rejected update; aggregate the others after fed.reject")
@@ -50,10 +55,10 @@ class Verdicts:
         used = aggregated.union(*(tasks for tasks in self.weighted if tasks.isdisjoint(aggregated)))
         used_jobs = {job for task, job in self.jobs.items() if task in used}
         left_out = {task for task, job in self.jobs.items() if job in used_jobs} - used - self.rejected - self.accepted
-        if left_out and has_statistics:
+        if left_out and self._if_left_out:
             raise DefenceError(
-                f"{name} leaves out the update of task {min(left_out)}, whose running statistics would still enter the "
-                "model; pass it to fed.reject, or to fed.accept after you have used it yourself"
+                f"{name} leaves out the update of task {min(left_out)}, {self._if_left_out}; pass it to fed.reject, or "
+                "to fed.accept after you have used it yourself"
             )
 
 

@@ -26,10 +26,11 @@ from fedsim.core.arguments import Calls
 from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import needs_seeding
-from fedsim.core.vectors import SUMMAND_REMEDY, Summand, SummandError, same_values
+from fedsim.core.vectors import SUMMAND_REMEDY, Layout, Summand, SummandError, same_values
 from fedsim.federation import Reply
 from fedsim.simulation.method_attributes import attributes_by_base
 from fedsim.simulation.state import RunState
+from fedsim.simulation.waiting import has_mirrored_vector
 from fedsim.strategy import Strategy, Synchronous
 
 
@@ -134,6 +135,15 @@ def check_rejection(strategy: Strategy, reply: Reply) -> None:
         )
     if any(isinstance(each, Summand) for each in reply.payload.values()):
         raise SummandError(f"{where}, but the update is already in the running sum of a large model; {SUMMAND_REMEDY}")
+
+
+def harm_of_filtering(strategy: Strategy, layout: Layout) -> str:
+    """Return what an update still does if ``aggregate`` leaves it out without rejecting it; empty for nothing."""
+    if layout.statistics:
+        return "whose running statistics would still enter the model"
+    if isinstance(strategy, Synchronous) and has_mirrored_vector(strategy.jobs.values(), layout):
+        return "whose client would keep a state that the server lacks"
+    return ""
 
 
 def _report_skipped_aggregator(sim: RunState) -> None:

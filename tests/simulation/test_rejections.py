@@ -171,6 +171,21 @@ def test_filtering_alone_stops_a_model_with_running_statistics(method):
     torch.testing.assert_close(filtered.model, defended.model)
 
 
+def test_filtering_alone_stops_a_method_with_control_variates():
+    class FiltersVariates(Scaffold):
+        def aggregate(self, fed, replies):
+            return super().aggregate(fed, replies[1:])
+
+    with pytest.raises(fedsim.ConfigError, match=r"a state that the server lacks.*fed\.reject"):
+        simulate(FiltersVariates(RULE), norm=nn.LayerNorm)
+
+
+def test_an_assigned_server_optimizer_keeps_no_state_for_the_next_run():
+    shared, first, second = fedsim.Momentum(), FedAvg(RULE), FedAvg(RULE)
+    first.server = second.server = shared
+    assert hashes(simulate(first)) == hashes(simulate(second))
+
+
 @pytest.mark.parametrize("way", ["accept", "mean_update"])
 def test_a_strategy_may_use_some_updates_itself(way):
     class Splits(FedAvg):

@@ -28,7 +28,9 @@ def check_assignments(run: Any) -> None:
             present = {name: each for name, each in own_attributes(part).items() if name in calls.ours}
             constructed = calls.ours | calls.left
             assigned = {name: each for name, each in present.items() if described(each) != constructed[name]}
-            for name in assigned:
+            for name, value in assigned.items():
+                if name in ("server", "aggregator") and isinstance(value, Recorded):
+                    setattr(part, name, copy.deepcopy(value))  # as the constructor does: its state belongs to one run
                 if not _takes_effect(part, name, assigned):
                     line = f"{key}.{name}: was assigned, but only the constructor applies it; pass {name}=... to it"
                     if not has_own_constructor(type(part)):
