@@ -1,2 +1,2 @@
-# AdaBelief (Zhuang et al. 2020): Adam with the gradients' variance in place of their squares; take a local.lr near 0.001
+# AdaBelief (Zhuang et al. 2020): Adam with the gradients' variance in place of their squares
 _target_: fedsim.optimizers.AdaBelief

@@ -241,7 +241,7 @@ class RandomK(Compression):
         if self.unbiased:
             raise ConfigError(
                 "compression.unbiased=true: needs compression.feedback=none, compression.direction=up and a server, or "
-                "errors grow from message to message"
+                "errors grow from message to message; with SCAFFOLD and its like, leave it out"
             )
 
     def _positions(self, draw: Draw, size: int) -> Tensor:

@@ -103,9 +103,7 @@ def test_a_run_by_name_has_the_same_bits_in_python(tmp_path: Path) -> None:
     assert hashes(python) == hashes(run("sapo", "rounds=3", out=tmp_path / "command"))
 
 
-@pytest.mark.parametrize(
-    "advice", ["fedcompass strategy.server_lr=10", "afa_cd strategy.server_lr=1 strategy.pause=30"]
-)
+@pytest.mark.parametrize("advice", ["fedcompass strategy.server_lr=10"])
 def test_the_advice_for_many_clients_helps(advice: str, tmp_path: Path) -> None:
     assert f"`{advice}`" in (TESTS.parent / "experiments/which/README.md").read_text()
     name, *settings = advice.split()

@@ -113,7 +113,7 @@ SMALL = [
     "local.batch_size=50",
 ]
 SMALL_OTHERWISE = {
-    "async_fedavg": ["local.steps=5", "strategy.server_lr=0.1"],
+    "async_fedavg": ["local.steps=5", "local.lr=0.1", "strategy.server_lr=0.1"],
     "dylu": ["local.steps=20", "strategy.server_lr=0.2"],
     **{name: ["local.steps=20", "local.lr=0.01"] for name in ("diloco", "async_diloco")},
     "dpsgd": ["rounds=60", "eval_every=60"],  # one gradient per round, and no local.steps
@@ -125,7 +125,8 @@ SMALL_OTHERWISE = {
 }
 LONG_OTHERWISE = {
     # All work all the time, so every update is as stale as there are clients, and slow ones weigh much: small steps.
-    "async_fedavg": ["clients=20", "compute=uniform", "strategy.server_lr=0.05"],
+    "async_fedavg": ["clients=20", "compute=uniform", "local.lr=0.1", "strategy.server_lr=0.05"],
+    "afa_cs": ["strategy.server_lr=0.3"],  # stops early; with `auto` it needs 100 rounds
     "dfedavgm": ["local.lr=0.02"],  # momentum of 0.9 makes steps ten times as long
     "diloco": ["local.steps=20", "local.lr=0.003"],
     "dylu": ["clients=20", "compute=uniform", "local.steps=50"],  # slow clients make few steps
