@@ -58,17 +58,18 @@ def trusted_run(path: Path, method: str | None, trust: bool) -> Run:
 
 
 def keep_node_data(run: Run, options: argparse.Namespace) -> None:
-    """Add a stored deployment's ``deployment.node_data``, or its loader and app, to a command that names neither."""
-    if options.loader is not None or any(each.startswith("deployment.node_data=") for each in options.overrides):
-        return
+    """Add a stored deployment's app, and its ``deployment.node_data`` or loader, unless the command names others."""
     record = run.manifest.get(NODE_DATA, {})
     source = record.get("source", {})
+    is_trusted_source = options.trust or has_signed_settings(source, record)
+    if options.app is None and source.get("app") and is_trusted_source:
+        options.app = Path(source["app"])
+    if options.loader is not None or any(each.startswith("deployment.node_data=") for each in options.overrides):
+        return
     if source.get("loader"):
-        if not (options.trust or has_signed_settings(source, record)):
+        if not is_trusted_source:
             raise ConfigError(f"{run.path}: has the loader {source['loader']}; if you trust its code, add --trust")
         options.loader = source["loader"]
-        if options.app is None and source["app"]:
-            options.app = Path(source["app"])
     elif source.get("path"):
         options.overrides.append(f"deployment.node_data={json.dumps(source['path'], ensure_ascii=False)}")
     elif not source and any(each.own_data for each in site_records(run.summary)):

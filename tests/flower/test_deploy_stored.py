@@ -78,7 +78,7 @@ def test_other_files_travel_if_declared_or_in_a_folder_apart(capsys: pytest.Capt
     assert sent(capsys, *DATA, "--app", "apart") == {"names.json"}
 
 
-def test_the_current_folder_sends_only_named_modules_and_their_imports(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_current_folder_sends_only_named_modules_and_their_imports(capsys, caplog) -> None:
     named = {
         "sites/__init__.py": "",
         "sites/loading.py": "def load(config):\n    from . import formats",
@@ -88,8 +88,11 @@ def test_the_current_folder_sends_only_named_modules_and_their_imports(capsys: p
     words = *DATA, "model=net", "--app", "."
     assert sent(capsys, *words) == set(CODE)
     assert sent(capsys, *words, "--loader", "sites.loading:load") == {*CODE, *named}
-    write({"pyproject.toml": '[tool.flwr.app]\nfab-include = ["plugin.py"]'})
+    write({"pyproject.toml": '[tool.flwr.app]\nfab-include = ["plugin.py", "plugn/*.py"]'})
     assert sent(capsys, *words) == {*CODE, "plugin.py"}
+    assert [each.split(",")[0] for each in caplog.messages if "fab-include" in each] == [
+        "--app: fab-include has plugn/*.py"
+    ]
     project = APP_PROJECT.replace("fedsim.flower.client_app", "mods")
     write({"pyproject.toml": project.replace('loader = ""', 'loader = "sites.loading:load"')})
     assert sent(capsys, *words) == {*CODE, *named, "mods.py"}

@@ -1,6 +1,7 @@
 """Server and nodes preprocess alike, and a private deployment fits nothing on protected rows."""
 
 import json
+from contextlib import nullcontext
 
 import numpy as np
 import pandas as pd
@@ -12,6 +13,7 @@ from support.sites import site_table, sites_grid
 from fedsim import Dataset
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
+from fedsim.flower.checks.site_checks import SiteError, check_order
 from fedsim.flower.node.node_data import scaled_as_server
 
 RANDOM = np.random.default_rng(0)
@@ -51,6 +53,23 @@ def test_the_table_of_the_server_is_public_if_nodes_have_their_own(tmp_path):
     np.testing.assert_allclose(
         seen[0].problem.encoding.moments, Dataset.from_frame(site_table(9, 200)).encoding.moments
     )
+
+
+@pytest.mark.parametrize(
+    ("change", "moved"),
+    [
+        (lambda frame: frame, None),
+        (lambda frame: frame.rename(columns={"age": "alter"}).replace("well", "zdravy"), None),
+        (lambda frame: frame[["smoker", "age", "label"]], "features"),
+        (lambda frame: frame.replace("no", "zero"), "features"),
+        (lambda frame: frame.replace("well", "healthy"), "classes"),
+    ],
+)
+def test_a_loader_must_have_the_servers_order_of_features_and_classes(change, moved):
+    frame = pd.DataFrame({"age": [3.0, 9, 4, 1] * 9, "smoker": ["no", "yes"] * 18, "label": ["well", "sick"] * 18})
+    own, server = (Dataset.from_frame(each).encoding for each in (change(frame), frame))
+    with pytest.raises(SiteError, match=f"^the {moved} of its loader") if moved else nullcontext():
+        check_order(own, server)
 
 
 @pytest.mark.parametrize("scaling", [None, "none"])

@@ -74,6 +74,29 @@ def check_units(data: Dataset, time: Any, encoding: Encoding, node_config: Mappi
         raise without_values("; ".join(each.details for each in far), f"{what}, {remedy}")
 
 
+def check_order(own: Encoding, server: Encoding) -> None:
+    """Reject a loader's data in which one of the server's features or classes has another position."""
+    remedies = {
+        "features": "give its table the server's columns and categories, in the same order",
+        "classes": "pass the server's classes to it as classes=",
+    }
+    names = {"features": map(_features, (own, server)), "classes": (own.label_names or (), server.label_names or ())}
+    for kind, (of_loader, of_server) in names.items():
+        places = {name: at for at, name in enumerate(of_server) if isinstance(name, str)}
+        if moved := [name for at, name in enumerate(of_loader) if places.get(name, at) != at]:
+            summary = f"the {kind} of its loader are in another order than the server's; {remedies[kind]}"
+            raise without_values(f"loader: has the {kind} {listed(moved)} in other places than the server", summary)
+
+
+def _features(encoding: Encoding) -> list[str]:
+    """Return the name of each input of a table's model, such as ``age`` or ``smoker=yes``."""
+    names = []
+    for column in encoding.inputs.get("columns", ()) if encoding.inputs["kind"] == "table" else ():
+        values = column.get("categories") or range(column.get("width", 1))
+        names += [f"{column['name']}={each}" for each in values] if len(values) > 1 else [column["name"]]
+    return names
+
+
 def named_misfits(misfits: Sequence[Misfit], encoding: Encoding, shares: bool) -> str:
     """Return a line for the server about misfits of one kind. It names columns only if the node ``shares`` them."""
     names = {plain_name(each.column) for each in misfits}

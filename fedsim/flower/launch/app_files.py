@@ -148,6 +148,9 @@ def _chosen(
         is_allowed = possible.match_file(name) and not is_data and not any(each.match_file(name) for each in unwanted)
         if is_allowed and (name in needed or wanted.match_file(name)) and path not in ignored:
             files[name] = path
+    for pattern in include:
+        if not pattern.startswith("!") and not any(GitIgnoreSpec.from_lines([pattern]).match_files(files)):
+            warn_once(f"--app: fab-include has {pattern}, but no such file is sent; check its path and its type")
     return files
 
 
