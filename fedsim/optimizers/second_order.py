@@ -35,6 +35,7 @@ class MFAC(Optimizer):
     """
 
     trains_alone = True
+    default_lr = 0.02  # the steps grow as the gradients shrink, and with 0.03 the default problem diverges late
 
     window: int = 32
     damping: float = 1e-5

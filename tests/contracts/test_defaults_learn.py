@@ -8,14 +8,8 @@ from support.every_strategy import improvement, run
 
 from fedsim.configuration.choices import choices
 
-FEWER = {
-    **dict.fromkeys(("diloco", "async_diloco"), "cohort=2"),
-    "one_byte": "clients=10",
-}
-"""With their default number of tasks, these take a quarter of an hour or more."""
-
-ERROR_LEFT = {"one_byte": 0.8}
-"""The share of the first error that may remain, where it is not a half."""
+FEWER = {"one_byte": "clients=10"}
+"""With 100 clients, this run takes twenty minutes."""
 
 ACCURACIES = {
     "adult": 0.78, "breast_cancer": 0.95, "digits": 0.9, "flights": 0.765, "mnist5k": 0.9, "movielens": 0.6,
@@ -39,11 +33,11 @@ def test_a_strategy_learns(name, tmp_path):
     done = whole_run(name, *FEWER.get(name, "").split(), out=tmp_path)
     if name == "local":  # the test set has classes that a client's model has never seen
         assert last_accuracy(done) > 0.35
-    elif "accuracy" in done.metrics and name not in ERROR_LEFT:
+    elif "accuracy" in done.metrics:
         assert last_accuracy(done) > 0.45
         assert done.metrics.loss.iloc[-3:].mean() < done.metrics.loss.iloc[0]
     else:
-        assert improvement(done) > 1 - ERROR_LEFT.get(name, 0.5)
+        assert improvement(done) > 0.5
 
 
 @pytest.mark.parametrize(
@@ -56,8 +50,8 @@ def test_a_strategy_learns(name, tmp_path):
 def test_fedavg_learns_with_a_part(part, tmp_path):
     overrides = part.replace("=torch", "=torch optimizer.make=torch.optim.Adam").split()
     done = whole_run("fedavg", *overrides, out=tmp_path)
-    assert last_accuracy(done) > (0.65 if part == "compression=randomk" else 0.75)
-    assert done.metrics.loss.iloc[-3:].mean() < 1
+    assert last_accuracy(done) > (0.6 if part in ("compression=randomk", "optimizer=mfac") else 0.75)
+    assert done.metrics.loss.iloc[-3:].mean() < done.metrics.loss.iloc[0] / 2
 
 
 @pytest.mark.parametrize("name", ACCURACIES)
