@@ -98,7 +98,7 @@ def test_methods_that_average(method: Any) -> None:
     x = loop.start
     for t in range(ROUNDS):
         change = torch.stack([loop.train(i, x, t) - x for i in range(CLIENTS)]).mean(0)
-        x = x + 0.8 * change / (LR * FACTOR**t * STEPS if method is AfaCd else 1)
+        x = x + 0.8 * change / (LR * STEPS if method is AfaCd else 1)  # its server has the schedule, too
     loop.assert_ends_at(x)
 
 
