@@ -70,6 +70,7 @@ methods:
   AFA-CD:
     strategy: afa_cd
     strategy.server_lr: 1  # ours: it does not decay; FedAvg's step corresponds to 5 at first, and to 0.7 at the end
+    strategy.schedule_server_lr: false
   FedCompass:
     strategy: fedcompass
     local.steps: null  # it chooses its steps itself
