@@ -441,7 +441,7 @@ class Lifecycle:
         if result.is_update:
             sim.updates += 1
         if result.steps < task.steps and result.group_size:  # a group size of 0 stands for no training
-            log_made_steps(sim, task, result.steps)
+            log_made_steps(sim, task, result.steps, self._measures_times)
         sim.samples_done += task.samples
         self._lost_in_a_row = 0
         payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result

@@ -47,10 +47,10 @@ def untrained_payload(rule: LocalSGD, task: TaskInput, randomness: Randomness) -
     )
 
 
-def log_made_steps(sim: RunState, task: LiveTask, steps: int) -> None:
-    """Replace the planned steps and examples of a task by those that its local rule has made."""
+def log_made_steps(sim: RunState, task: LiveTask, steps: int, is_timed: bool = False) -> None:
+    """Replace a task's planned steps and examples by those that it has made. ``is_timed`` if a node has trained it."""
     rule = sim.strategy.jobs[task.arguments.job]
-    if steps < task.steps and not rule.trains_at_dispatch:
+    if steps < task.steps and not (is_timed or rule.trains_at_dispatch):
         raise ConfigError(
             f"local: {type(rule).__name__} has lowered ctx.steps from {task.steps} to {steps}, but the task has taken "
             "the time of all; set trains_at_dispatch = True in its class"
