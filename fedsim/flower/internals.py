@@ -226,13 +226,18 @@ def stored_messages(state: Any) -> list[Message]:
     return [entry.message for entry in list(state.msg_store.values())]
 
 
+def delete_messages(state: Any) -> None:
+    """Delete the messages in the state of a supernode, with their objects."""
+    for each in stored_messages(state):
+        state.object_store.delete(each.metadata.message_id)
+    state.delete_messages()
+
+
 def reply_with_crash(message: Message, state: Any) -> None:
     """Store an error as the reply to a message in the state of a supernode, in place of any incomplete reply."""
     from flwr.app import Error, Message
 
-    for each in stored_messages(state):
-        state.object_store.delete(each.metadata.message_id)
-    state.delete_messages()
+    delete_messages(state)
     error = Error(_find("ErrorCode").CLIENT_APP_CRASHED, "the process of the task has exited")
     _find("node_stores")(Message(error, reply_to=message), state, state.object_store)
 

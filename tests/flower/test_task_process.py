@@ -8,12 +8,17 @@ from itertools import groupby
 
 import psutil
 import pytest
+from flwr.app import Message, Metadata, RecordDict
+from flwr.supercore.constant import TaskType
+from flwr.supercore.object_store.in_memory_object_store import InMemoryObjectStore
+from flwr.supernode.nodestate.in_memory_nodestate import InMemoryNodeState
 from support.machines import Machines
 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.flower.launch.commands import APP_PROJECT, CONNECTION, Command
 from fedsim.flower.launch.local import LocalDeployment, free_ports
+from fedsim.flower.programs.task_runner import TaskRunner
 from fedsim.runs.storage.directory import in_use
 
 pytestmark = pytest.mark.xdist_group("deploy")
@@ -97,3 +102,18 @@ def test_one_process_serves_a_run_until_a_task_fails_the_run_ends_or_the_node_is
     outcomes = fedsim.load("finished").events.query("outcome != 'pending'").groupby("client")["outcome"].agg(list)
     assert outcomes[0] == ["applied", "failed", "applied", "failed", "applied"]
     assert outcomes[1] == ["applied"] * 5
+
+
+def test_a_message_whose_run_ends_during_its_download_is_dropped():
+    state = InMemoryNodeState(InMemoryObjectStore())
+    message = Message(RecordDict(), metadata=Metadata(7, "old", 1, 2, "", "", 0.0, 60.0, "train"))
+
+    def receive(state, get_run):
+        state.create_task(task_type=TaskType.CLIENT_APP, run_id=7, fab_hash="0")
+        state.store_message(message)
+
+    runner = TaskRunner()
+    runner._replace_superexec(["flower-superexec", "--parent-pid", "1"])
+    assert runner._receive_and_run(receive, state=state, get_run=None) is None
+    assert not state.get_tasks(statuses=["pending"])
+    assert not state.get_messages_legacy()

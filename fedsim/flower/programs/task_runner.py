@@ -55,9 +55,13 @@ class TaskRunner:
         state, get_run = arguments["state"], arguments["get_run"]
         self._stop_after_run(get_run)
         run_id = original(**arguments)
-        if run_id is not None and self._command:
+        if self._command:
             for task in state.get_tasks(statuses=["pending"]):
-                self._run(task, state, get_run)
+                if run_id is None:  # Flower keeps a message whose run has ended during its download
+                    state.finish_task(task.task_id, "failed", "its run has ended")
+                    internals.delete_messages(state)
+                else:
+                    self._run(task, state, get_run)
         return run_id
 
     def _run(self, task: Any, state: Any, get_run: Callable[[int], Any]) -> None:
