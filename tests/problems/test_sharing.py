@@ -410,7 +410,7 @@ def test_only_shared_parts_travel_and_metrics_are_those_of_the_clients_own_model
 
 def test_private_parts_follow_their_own_gradient_where_shared_ones_follow_a_common_one() -> None:
     """FedAMD only measures in its first round, so that its second one trains heads as the first one of FedAvg does."""
-    heads, local = [], fedsim.LocalSGD(batch_size=None, steps=1)
+    heads, local = [], fedsim.LocalSGD(lr=0.1, batch_size=None, steps=1)
     for strategy, rounds in ((FedAMD(local, period=2), 2), (FedAvg(local), 1)):
         kept = Kept()
         simulate(strategy, problem_of(Mlp(5), private="head"), rounds, observer=kept)

@@ -1,4 +1,4 @@
-"""Choices that a preset ignores, and rows of a study that have the same settings."""
+"""Choices that contradict a preset, and rows of a study that have the same settings."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ SMALL = {"settings": {"problem": "quadratic", "clients": 4, "cohort": 4}, "budge
 PROX = {"strategy": "fedprox", "local.prox": 0.3}
 PRESETS = [
     *((name, "server", "plain") for name in ("fedavgm", "fedadam", "fedadagrad", "fedyogi")),
-    *((name, "local", "sgd") for name in ("dfedsam", "dfedsam_mgs", "dfedsam_mgs strategy.gossip=2")),
+    *((name, "local", "sgd") for name in ("dfedsam", "dfedsam_mgs")),
 ]
 
 
@@ -30,18 +30,14 @@ def equal(methods, **more):
 
 
 @pytest.mark.parametrize(("preset", "group", "choice"), PRESETS)
-def test_the_remedy_changes_the_ignored_group_and_nothing_else(preset, group, choice):
-    composer, words = Composer(), f"strategy={preset}".split()
-    with run_warnings() as warned:
-        whole = composer.settings(words)[0]
-        assert not warned
-        assert composer.settings([*words, f"{group}={choice}"])[0] == whole
-        (line,) = warned
-        remedy = composer.settings([*line.partition(", take ")[2].split(), f"{group}={choice}"])[0]
-    assert list(warned) == [line]
-    assert line.startswith(f"{group}={choice}: has no effect")
+def test_the_remedy_changes_the_rejected_group_and_nothing_else(preset, group, choice):
+    composer = Composer()
+    whole = composer.settings([f"strategy={preset}"])[0]
+    with pytest.raises(fedsim.ConfigError, match=f"^{group}={choice}: strategy={preset} means") as error:
+        composer.settings([f"strategy={preset}", f"{group}={choice}"])
+    remedy = composer.settings(str(error.value).partition("; take ")[2].split())[0]
     assert remedy != whole
-    assert remedy == whole | {group: composer.settings([f"{group}={choice}"])[0][group], "out": remedy["out"]}
+    assert remedy == whole | {group: composer.settings([f"{group}={choice}"])[0][group]}
 
 
 def test_a_variant_can_take_the_remedy_although_its_original_sets_rho():
@@ -77,9 +73,9 @@ def test_cases_are_named_unless_the_methods_are_equal_in_all():
 
 
 def test_varied_values_are_named_if_they_are_equal_for_all_methods():
-    methods, vary = {"A": {"strategy": "fedadam"}}, {"server": ["plain", "adam"]}
-    assert equal(methods, vary=vary) == ["vary: server=plain and server=adam give each method"]
-    assert not equal(methods | {"B": PROX}, vary=vary)
+    methods, vary = {"A": PROX}, {"local": ["sgd", "prox"]}
+    assert equal(methods, vary=vary) == ["vary: local=sgd and local=prox give each method"]
+    assert not equal(methods | {"B": {}}, vary=vary)
 
 
 def test_rows_that_differ_only_in_the_path_of_their_data_are_not_equal(tmp_path):
@@ -92,11 +88,11 @@ def test_rows_that_differ_only_in_the_path_of_their_data_are_not_equal(tmp_path)
     assert not equal({"A": {}}, settings=settings, vary={"data.path": paths})
 
 
-def test_the_terminal_and_the_report_have_both_warnings(tmp_path, capsys, caplog):
-    methods = {"A": {"strategy": "fedavgm"}, "B": {"like": "A", "server": "plain"}}
+def test_the_terminal_and_the_report_have_the_warning(tmp_path, capsys, caplog):
+    methods = {"A": {"strategy": "fedavgm"}, "B": {"like": "A", "server": "momentum"}}
     fedsim.compare(SMALL | {"methods": methods}, out=tmp_path, jobs=1)
     for text in (capsys.readouterr().err + caplog.text, (tmp_path / "report.md").read_text()):
-        assert text.count("server=plain: has no effect") == text.count("A and B have the same settings") == 1
+        assert text.count("A and B have the same settings") == 1
 
 
 @pytest.mark.parametrize("choice", ["server=plain", "schedule=constant"])
