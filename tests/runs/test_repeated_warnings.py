@@ -20,7 +20,7 @@ from fedsim.strategies.fedavg import FedAvg
 class Loud(FedAvg):
     def aggregate(self, fed, replies):
         warnings.warn("of a library")
-        self.jobs["train"].slip = 2
+        fed.announce("local.slip=2: is odd", "slips")
         return super().aggregate(fed, replies)
 """
 
@@ -37,7 +37,7 @@ def folder(tmp_path, monkeypatch):
 class Doubtful(FedAvg):
     def aggregate(self, fed, replies):
         warn_once("a doubt")
-        self.jobs["train"].slip = 2
+        fed.announce("local.slip=2: is odd", "slips")
         return super().aggregate(fed, replies)
 
 
