@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fedsim.configuration.choices import EXECUTION, GROUPS, choice_file
+from fedsim.configuration.choices import AUTO, EXECUTION, GROUPS, choice_file, class_settings, is_ours, leaves_rate_open
 from fedsim.configuration.command_line import compose_command
+from fedsim.configuration.default_rate import configured_rate
 from fedsim.configuration.default_rounds import spends_without_limit
+from fedsim.configuration.default_weighting import configured_weighting
 from fedsim.configuration.overrides import parse, read_words
 from fedsim.configuration.resolving import out_path
 from fedsim.configuration.stored import completed, reject_foreign_code
@@ -129,7 +131,21 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
     config |= {group: composed[group] for group in groups} | {"out": out_path(config["out"])}
     if "rounds" not in values:
         _limit_private_rounds(config)
-    return config, choices | {group: names[group] for group in groups}
+    choices |= {group: names[group] for group in groups}
+    _renew_defaults(config, choices, run, {each.key_or_group for each in overrides})
+    return config, choices
+
+
+def _renew_defaults(config: dict[str, Any], choices: dict[str, str], run: Run, given: set[str]) -> None:
+    """Let a default rate and a default weighting of a run follow the parts that the keys ``given`` replace."""
+    if given & {"optimizer", "local"} and "local.lr" not in given and is_ours("local", choices["local"]):
+        was_default = run.setting("local.lr") == configured_rate(run.config, run.manifest["choices"], {})
+        if (was_default or "local" in given) and leaves_rate_open(config["local"]["_target_"]):
+            config["local"]["lr"] = configured_rate(config, choices, {}) or AUTO
+    if "aggregator" in given and "strategy.weighting" not in given:
+        is_open = class_settings("strategy", config["strategy"]["_target_"]).get("weighting") == AUTO
+        if is_open and run.setting("strategy.weighting") == configured_weighting(run.config):
+            config["strategy"]["weighting"] = configured_weighting(config)
 
 
 def _limit_private_rounds(config: dict[str, Any]) -> None:

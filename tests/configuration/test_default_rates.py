@@ -10,6 +10,7 @@ import torch
 
 import fedsim
 from fedsim import ConfigError, LocalSGD
+from fedsim.cli.deploy_source import settings_of
 from fedsim.cli.main import main
 from fedsim.configuration.compose import Composer, compose_run
 from fedsim.core.repeats import run_warnings
@@ -153,3 +154,20 @@ def test_a_repeated_run_has_the_rate_of_its_command(first, then, rate, tmp_path,
     monkeypatch.chdir(tmp_path)
     assert main(["run", "problem=quadratic", "rounds=1", "out=first", *first.split()]) == 0
     assert compose_run(["experiment=first/config.yaml", *then.split()], tmp_path)[0]["local"]["lr"] == rate
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "rate", "weighting"),
+    [
+        ("", "optimizer=adam aggregator=median", 0.001, "uniform"),
+        ("optimizer=adam aggregator=median", "local=sam aggregator=mean", 0.001, "samples"),
+        ("local.lr=0.05 strategy.weighting=uniform", "optimizer=adam aggregator=mean", 0.05, "uniform"),
+    ],
+)
+def test_the_defaults_of_a_stored_run_follow_its_new_parts(first, then, rate, weighting, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(["run", "problem=quadratic", "rounds=1", "out=first", *first.split()]) == 0
+    repeated, _ = compose_run(["experiment=first/config.yaml", *then.split()], tmp_path)
+    deployed, _ = settings_of(fedsim.load("first"), then.split())
+    for config in (repeated, deployed):
+        assert (config["local"]["lr"], config["strategy"]["weighting"]) == (rate, weighting)
