@@ -288,6 +288,7 @@ def test_differences_of_the_configuration_are_exact(tmp_path: Path) -> None:
     write_run(tmp_path / "b", rounds=3, partition={"alpha": 0.1}, strategy=FEDBUFF, seed=4)
     assert configuration_differences(groups_of(tmp_path)) == {
         "strategy._target_": [FEDAVG["_target_"], FEDBUFF["_target_"]],
+        "strategy.weighting": ["samples", "unset"],  # the default of FedAvg in the format of these runs
         "partition.alpha": ["0.5", "0.1"],
         "strategy.buffer_size": ["unset", "3"],
     }
