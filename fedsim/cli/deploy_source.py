@@ -123,17 +123,19 @@ def settings_of(run: Run, words: Sequence[str]) -> tuple[dict[str, Any], dict[st
         _set(config, key, value)
     referred = [f"{key}={json.dumps(config[key])}" for key in _REFERRED_TO if isinstance(config.get(key), int | None)]
     composed, names = compose_command([*referred, *of_groups], ONE_RUN)
-    if config.get("time_limit") is not None and "time_limit" not in values:
-        warn_once(
-            f"time_limit={config['time_limit']}: now counts real seconds; for a number of rounds, add time_limit=null "
-            "rounds=N"
-        )
+    if "time_limit" not in values:
+        _warn_of_real_seconds(config.get("time_limit"))
     config |= {group: composed[group] for group in groups} | {"out": out_path(config["out"])}
     if "rounds" not in values:
         _limit_private_rounds(config)
     choices |= {group: names[group] for group in groups}
     _renew_defaults(config, choices, run, {each.key_or_group for each in overrides})
     return config, choices
+
+
+def _warn_of_real_seconds(limit: float | None) -> None:
+    if limit is not None:
+        warn_once(f"time_limit={limit}: now counts real seconds; for a number of rounds, add time_limit=null rounds=N")
 
 
 def _renew_defaults(config: dict[str, Any], choices: dict[str, str], run: Run, given: set[str]) -> None:

@@ -1,4 +1,4 @@
-"""A server that sums the changes of its clients' states keeps up with them, whatever is compressed or lost."""
+"""The server's sum of the clients' states stays exact with compressed, late and lost updates."""
 
 from __future__ import annotations
 

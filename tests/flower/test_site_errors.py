@@ -71,9 +71,8 @@ def test_arrays(tmp_path, capsys):
     np.savez(tmp_path / "server.npz", x=np.eye(20), y=np.resize(["a", "b"], 20))
     np.savez(tmp_path / "site.npz", x=np.eye(20), y=np.resize(["a", SECRET], 20))
     data = "data=npz", f"data.path={tmp_path}/server.npz"
-    errors_of(
-        grid_of(tmp_path, *SETTINGS, *data, speeds=(0,), node_data=f"{tmp_path}/site.npz", wait_seconds=1), capsys
-    )
+    grid = grid_of(tmp_path, *SETTINGS, *data, speeds=(0,), node_data=f"{tmp_path}/site.npz", wait_seconds=1)
+    assert "the node's output has the details" in errors_of(grid, capsys)[0]
 
 
 def crashes(node_config):

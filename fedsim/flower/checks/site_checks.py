@@ -90,8 +90,10 @@ def check_order(own: Encoding, server: Encoding) -> None:
 
 def _features(encoding: Encoding) -> list[str]:
     """Return the name of each input of a table's model, such as ``age`` or ``smoker=yes``."""
+    if encoding.inputs["kind"] != "table":
+        return []
     names = []
-    for column in encoding.inputs.get("columns", ()) if encoding.inputs["kind"] == "table" else ():
+    for column in encoding.inputs.get("columns", ()):
         values = column.get("categories") or range(column.get("width", 1))
         names += [f"{column['name']}={each}" for each in values] if len(values) > 1 else [column["name"]]
     return names
