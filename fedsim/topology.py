@@ -22,10 +22,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
+from fedsim.core.settings.arguments import Recorded
 from fedsim.core.vectors import Layout, column_blocks, widened
 from fedsim.optimizers import CosineDecay, LinearDecay
 

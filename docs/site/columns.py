@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from sphinx.pycode import ModuleAnalyzer
 
 from docs.site.markup import join, prose, table
-from fedsim.core import log
+from fedsim.core.records import log
 from fedsim.runs.storage import keys
 from fedsim.runs.storage.assessment import site_table
 from fedsim.runs.storage.client_metrics import ClientMetrics

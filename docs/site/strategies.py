@@ -15,7 +15,7 @@ from docs.site.settings import choices, settings_table, target
 from fedsim import LocalSGD
 from fedsim.configuration.choices import preset, settings, summary
 from fedsim.configuration.own_defaults import describe_defaults
-from fedsim.core.method_names import FAMILIES
+from fedsim.core.records.method_names import FAMILIES
 
 TABLES = ("docs/reference/strategies.md", "docs/reference/compatibility.md")
 COMPATIBILITY = Path(__file__).parents[2] / TABLES[1]

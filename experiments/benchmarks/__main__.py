@@ -45,7 +45,7 @@ from experiments.benchmarks.tables import Report
 from experiments.benchmarks.whole_machine import measure_whole_machine
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
 from fedsim.core.errors import ConfigError
-from fedsim.core.gpu import available_device
+from fedsim.core.tensors.gpu import available_device
 
 PARTS = (
     *WORKLOADS,

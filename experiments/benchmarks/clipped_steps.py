@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import fedsim
 from experiments.benchmarks.processes import in_new_process
 from experiments.benchmarks.tables import Report, markdown
-from fedsim.core.gpu import reproducible
+from fedsim.core.tensors.gpu import reproducible
 from fedsim.data.partitions import Iid
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.models import ResNet18Gn

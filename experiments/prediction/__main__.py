@@ -10,8 +10,8 @@ from pathlib import Path
 
 import fedsim
 from experiments.prediction import computing, computing_results, network, speedup_results, speedups
+from fedsim.core.disk.files import lock_file
 from fedsim.core.errors import Interrupted
-from fedsim.core.files import lock_file
 from fedsim.core.process import interruptible
 
 FOLDER = Path(__file__).resolve().parent

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import fedsim
 from experiments.prediction.commands import MEASURED, REAL, Deploy, calibrate, deploy_once, fedsim_command
 from experiments.prediction.measures import time_of
-from fedsim.core.files import write
+from fedsim.core.disk.files import write
 
 METHODS = {
     "fedbuff": ("FedBuff", "strategy=fedbuff strategy.buffer_size=2"),

@@ -13,7 +13,7 @@ import pandas as pd
 import fedsim
 from experiments.prediction.commands import MEASURED, REAL, Deploy, calibrate, deploy_once, fedsim_command
 from experiments.prediction.measures import mean_parts, time_of
-from fedsim.core.files import write
+from fedsim.core.disk.files import write
 from fedsim.tables.run_list import RunList
 
 PROJECT = Path(__file__).resolve().parent / "project"

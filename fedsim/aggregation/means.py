@@ -13,10 +13,10 @@ from torch import Tensor
 
 from fedsim.aggregation.verdicts import note_weighted
 from fedsim.client import LocalSGD
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import Overridable
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.core.vectors import weighted_sum
 from fedsim.federation import Federation, Reply
 from fedsim.problems.base import WEIGHTINGS

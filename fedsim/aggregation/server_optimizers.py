@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_number
-from fedsim.core.descriptions import dotted_name
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.settings.descriptions import dotted_name
 from fedsim.core.vectors import widened
 
 _Method = TypeVar("_Method", bound=Callable[..., Tensor])

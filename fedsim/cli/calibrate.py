@@ -6,11 +6,11 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedsim.core.disk.files import shown, yaml_text
+from fedsim.core.disk.outputs import check_outputs, output
 from fedsim.core.errors import ConfigError, FedsimError, one_line
-from fedsim.core.files import shown, yaml_text
-from fedsim.core.outputs import check_outputs, output
-from fedsim.core.shell import override
-from fedsim.core.terminal import print_wrapped
+from fedsim.core.messages.shell import override
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.runs import load
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.core.repeats import shown_by
-from fedsim.core.terminal import print_wrapped
+from fedsim.core.messages.repeats import shown_by
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.data.findings import Findings
 from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.conversion import ColumnsError

@@ -33,12 +33,12 @@ from fedsim.configuration.command_line import compose_command
 from fedsim.configuration.overrides import warn_of_repeated_keys
 from fedsim.configuration.yaml_files import SettingsLoader
 from fedsim.core.checks import check_int, check_path
+from fedsim.core.disk.files import write_files
 from fedsim.core.errors import ConfigError, Interrupted, one_line, warn_once
-from fedsim.core.files import write_files
+from fedsim.core.messages.repeats import run_warnings
+from fedsim.core.messages.shell import quoted
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.core.process import interruptible
-from fedsim.core.repeats import run_warnings
-from fedsim.core.shell import quoted
-from fedsim.core.terminal import print_wrapped
 from fedsim.flower.checks.deployable import check_deployable, check_public_fit, check_settings, is_pool_of_nodes
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported

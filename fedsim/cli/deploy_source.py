@@ -21,8 +21,8 @@ from fedsim.configuration.resolving import out_path
 from fedsim.configuration.stored import completed, reject_foreign_code
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.checks import suggest
+from fedsim.core.disk.files import read_yaml
 from fedsim.core.errors import ConfigError, FedsimError, warn_once
-from fedsim.core.files import read_yaml
 from fedsim.flower.launch.app_files import named_files
 from fedsim.flower.messages import NODE_DATA
 from fedsim.runs import Run, find_setting, load, preset_values

@@ -10,8 +10,8 @@ from packaging.requirements import Requirement
 
 from fedsim.core import __version__
 from fedsim.core.errors import FedsimError, error_text
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.core.process import cores
-from fedsim.core.terminal import print_wrapped
 
 NEEDED_FOR = {
     "ray": "pool=ray", "grpcio": "pool=ray", "flwr": "fedsim deploy and strategy=flower",

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError, FedsimError, error_text
-from fedsim.core.gpu import available_device
 from fedsim.core.randomness import torch_seeded
+from fedsim.core.tensors.gpu import available_device
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool

@@ -31,8 +31,8 @@ from fedsim.configuration.included_studies import description, included_studies
 from fedsim.configuration.yaml_files import yaml_source
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.core.method_names import FAMILIES, MAIN_METHODS
-from fedsim.core.terminal import print_wrapped, terminal_width
+from fedsim.core.messages.terminal import print_wrapped, terminal_width
+from fedsim.core.records.method_names import FAMILIES, MAIN_METHODS
 from fedsim.data.public import PUBLIC, download, how_to_get
 
 MORE = """\

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fedsim.core.checks import similar_name
 from fedsim.core.errors import ConfigError
-from fedsim.core.method_names import METHOD_NAMES
+from fedsim.core.records.method_names import METHOD_NAMES
 
 USUAL_COMMANDS = {
     ("status", "progress", "ls", "ps"): "`fedsim list DIR` shows how far the runs in a folder are",

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.core.disk.outputs import check_outputs, output
 from fedsim.core.errors import ConfigError, FedsimError, one_line
-from fedsim.core.outputs import check_outputs, output
 from fedsim.runs import load
 
 if TYPE_CHECKING:

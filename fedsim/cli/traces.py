@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import override
-from fedsim.core.terminal import print_wrapped
+from fedsim.core.messages.shell import override
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.devices.converters.devices import Presence
 from fedsim.devices.converters.fedscale import read_behaviour, read_capacity
 from fedsim.devices.converters.flash import read_speeds, read_states

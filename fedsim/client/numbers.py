@@ -6,9 +6,9 @@ import copy
 from typing import Any
 
 from fedsim.client.sgd import LocalSGD
-from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.settings.descriptions import dotted_name
+from fedsim.core.user_code.introspection import is_fedsim
 
 Number = float | int | bool | None
 

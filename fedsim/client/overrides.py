@@ -8,8 +8,8 @@ from inspect import getattr_static, isroutine
 from typing import Any
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import is_fedsim
-from fedsim.core.shortcuts import Override, ending_override
+from fedsim.core.user_code.introspection import is_fedsim
+from fedsim.core.user_code.shortcuts import Override, ending_override
 
 PLANNING_METHODS = (
     "check", "batches_per_epoch", "local_steps", "examples", "rate", "gradients_per_step", "extra_gradients"

@@ -30,11 +30,11 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.aggregation.robust import distances
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_int, check_number, check_optional_number, without_omegaconf
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.problems import Problem
 from fedsim.problems.base import InputGradient, Predict, details_of
 

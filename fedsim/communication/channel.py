@@ -19,9 +19,9 @@ from fedsim.communication.compression import Compression, Message
 from fedsim.communication.example_privacy import ExampleAccountant
 from fedsim.communication.privacy import Accountant, GaussianNoise, Inherited, Privacy
 from fedsim.communication.sizes import tensor_bytes
-from fedsim.core.budget import MemoryBudget, tensor_of
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Draw, Randomness
+from fedsim.core.tensors.budget import MemoryBudget, tensor_of
 from fedsim.core.vectors import Layout, all_finite
 from fedsim.problems import Problem
 

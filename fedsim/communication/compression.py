@@ -39,11 +39,11 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import TensorSpec
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.core.vectors import Layout
 
 

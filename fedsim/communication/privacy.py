@@ -55,11 +55,11 @@ from typing_extensions import override
 
 from fedsim.aggregation.means import Mean, counting_results
 from fedsim.communication.renyi import ORDERS, divergences
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_optional_number
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.core.vectors import Summand
 
 SHARE_NOISE = 1 / 20

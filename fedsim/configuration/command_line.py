@@ -23,7 +23,7 @@ from fedsim.configuration.overrides import (
 from fedsim.configuration.resolving import as_current_job, choice_names, resolved
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
 from fedsim.runs import print_warning
 
 HYDRA_KEYS = ("hydra.run.dir", "hydra.searchpath")

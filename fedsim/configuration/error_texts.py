@@ -17,8 +17,8 @@ from fedsim.configuration.choices import (
     summary,
 )
 from fedsim.core.checks import MAXIMUM_LISTED, similar_name, suggest
-from fedsim.core.torch_optimizers import torch_optimizers
-from fedsim.core.usual_names import USUAL_CHOICES, usual_keys, with_remarks, words_of
+from fedsim.core.messages.usual_names import USUAL_CHOICES, usual_keys, with_remarks, words_of
+from fedsim.core.settings.torch_optimizers import torch_optimizers
 
 _TYPO = 0.75
 """The least similarity of a typo among many names. With less, any two names that begin with "fed" are similar."""

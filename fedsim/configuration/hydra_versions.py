@@ -17,7 +17,7 @@ from hydra.core.plugins import Plugins
 from hydra.core.utils import JobRuntime
 from omegaconf import OmegaConf
 
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
 
 _IS_1_3 = hydra.__version__.startswith("1.3.")
 

@@ -26,7 +26,7 @@ from fedsim.configuration.overrides import (
     sets_value,
 )
 from fedsim.configuration.resolving import choice_names
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
 
 Choose = Callable[[Sequence[Override]], tuple[DictConfig, list[Override]]]
 """Returns the configuration before values are set, and the overrides with those that the choices add."""

@@ -10,7 +10,7 @@ from typing import Any
 from fedsim.configuration.choices import CONFIG_FOLDER, CONFIG_NAME, PARTS, default_settings
 from fedsim.configuration.constructors import all_defaults
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.stored_names import find_stored
+from fedsim.core.settings.stored_names import find_stored
 
 
 def without_defaults(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,10 +14,10 @@ from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import override
 
 from fedsim.core.checks import parse_scalar
-from fedsim.core.decoding import as_utf8
+from fedsim.core.disk.decoding import as_utf8
+from fedsim.core.disk.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.files import MAXIMUM_DEPTH, MAXIMUM_TEXT, open_plain
-from fedsim.core.snapshot import read_source
+from fedsim.core.user_code.snapshot import read_source
 
 SUFFIXES = (".yaml", ".yml")
 """The ends of the names of yaml files, the preferred one first."""

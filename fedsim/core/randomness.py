@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.thread_generator import GENERATOR, own_generator
+from fedsim.core.tensors.thread_generator import GENERATOR, own_generator
 
 if TYPE_CHECKING:  # `fedsim --help` imports this module, and loading torch takes seconds
     import torch

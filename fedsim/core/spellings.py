@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 
 from fedsim.core.checks import normal_name, plain_name
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.name_lists import shortened
+from fedsim.core.messages.name_lists import shortened
 
 MOST_QUOTED = 3
 

@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedsim.core.checks import check_choice
-from fedsim.core.device_copies import mirrored
 from fedsim.core.errors import ConfigError
+from fedsim.core.tensors.device_copies import mirrored
 from fedsim.data.batches import moved
 from fedsim.data.labels import IGNORED
 

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.core import device_copies
 from fedsim.core.errors import ConfigError
+from fedsim.core.tensors import device_copies
 from fedsim.core.vectors import ALIGNED
 from fedsim.data.arrays import CHANNELS, _as_numbers
 

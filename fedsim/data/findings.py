@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import override, quoted
+from fedsim.core.messages.shell import override, quoted
 from fedsim.data.summary import shown
 
 MISFITS = {

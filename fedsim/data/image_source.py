@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from fedsim.core.arguments import Recorded
+from fedsim.core.settings.arguments import Recorded
 from fedsim.data.augmentation import check_augment
 from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.scaling import Bytes, channel_moments, check_moments, given_moments, standardised

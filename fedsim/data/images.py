@@ -22,8 +22,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, check_path
+from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.safe_pickle import unpickled
 from fedsim.data.dataset import Dataset
 from fedsim.data.files import unreadable
 from fedsim.data.image_source import ImageSource

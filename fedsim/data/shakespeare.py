@@ -15,9 +15,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_int, check_optional_int
 from fedsim.core.errors import ConfigError
+from fedsim.core.settings.arguments import Recorded
 from fedsim.data.dataset import Dataset
 from fedsim.data.packaged import package_path
 from fedsim.data.public import how_to_get

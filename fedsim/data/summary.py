@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from fedsim.core.name_lists import LISTED, shortened
+from fedsim.core.messages.name_lists import LISTED, shortened
 
 WARNING = "warning: "
 """The beginning of a note that was also logged as a warning."""

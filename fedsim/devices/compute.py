@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import (
     check_choice,
     check_int,
@@ -26,8 +25,9 @@ from fedsim.core.checks import (
 )
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import Nanoseconds, nanoseconds
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import MAXIMUM_SIGMA, Draw, Ids, Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.devices.availability.base import ClassCounts
 
 MAXIMUM_JITTER = {"lognormal": 100.0, "exponential": 1.0, "normal": 0.3}

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_number, check_optional_number
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.settings.arguments import Recorded
 from fedsim.devices.compute import Compute
 
 

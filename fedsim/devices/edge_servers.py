@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import (
     check_choice,
     check_int,
@@ -24,6 +23,7 @@ from fedsim.core.checks import (
 )
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
+from fedsim.core.settings.arguments import Recorded
 from fedsim.devices.availability.base import ClassCounts
 from fedsim.devices.names import plain_id
 

@@ -7,11 +7,11 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_number, check_seconds
 from fedsim.core.event_queue import to_ns
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Ids, Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 
 DROPOUT_TIMES = ("before", "during", "after")
 """When a client can drop out, relative to its local training."""

@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_number, check_optional_number, check_seconds
 from fedsim.core.event_queue import Nanoseconds, nanoseconds, to_ns
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import MAXIMUM_SIGMA, Draw, Ids, Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 
 BYTES_PER_MEGABIT = 125_000
 

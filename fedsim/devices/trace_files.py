@@ -35,11 +35,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.checks import LONGEST_SECONDS
+from fedsim.core.disk.files import open_plain
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.event_queue import SHORTEST, Nanoseconds, nanoseconds
-from fedsim.core.files import open_plain
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.core.randomness import Randomness
-from fedsim.core.repeats import run_warnings
 from fedsim.data.limits import COPIES_OF_TEXT, check_fits
 from fedsim.devices.step_terms import MEASURED_RULE, TERMS
 from fedsim.devices.written_traces import WATTS, Place, read_written_tables, used_columns

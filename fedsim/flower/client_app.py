@@ -41,7 +41,7 @@ from fedsim.core import __version__
 from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import FedsimError, user_traceback, with_place
 from fedsim.core.randomness import Randomness
-from fedsim.core.special_cases import NOT_STRICT
+from fedsim.core.records.special_cases import NOT_STRICT
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
 from fedsim.flower.checks.node_code import first_hashes

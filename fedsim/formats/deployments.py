@@ -12,7 +12,7 @@ from typing import Any
 
 from fedsim.core import FORMAT
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import override
+from fedsim.core.messages.shell import override
 from fedsim.formats.upgrade import format_of, upgrade_settings
 
 

@@ -7,7 +7,7 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.files import open_plain
+from fedsim.core.disk.files import open_plain
 
 
 def upgraded_encoding(content: dict[str, Any], directory: Path) -> dict[str, Any]:

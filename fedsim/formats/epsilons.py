@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.core.gaps import MESSAGES, UNSENT
-from fedsim.core.release_keys import FALSE_EPSILON, UNSOUND
+from fedsim.core.records.gaps import MESSAGES, UNSENT
+from fedsim.core.records.release_keys import FALSE_EPSILON, UNSOUND
 from fedsim.formats.from_2 import REPEATED_NOISE, release_of
 
 _DAMAGED = (FedsimError, OSError, LookupError, TypeError, ValueError, AttributeError)

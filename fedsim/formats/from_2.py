@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fedsim.core.checks import plain_name, two_spellings
-from fedsim.core.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
-from fedsim.core.release_keys import BEGUN_BY, DRAWN_NUMBERS, EXACT_SUMS, SCRIPTS, UNSOUND
+from fedsim.core.records.release_keys import BEGUN_BY, DRAWN_NUMBERS, EXACT_SUMS, SCRIPTS, UNSOUND
+from fedsim.core.settings.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
 from fedsim.formats.attributes_of_2 import has_attributes, record_from_attributes, section_in
 from fedsim.formats.hash_of_2 import hashes_of_2
 from fedsim.formats.renamed import with_todays_names

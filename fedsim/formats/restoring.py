@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from fedsim.client.numbers import is_admm
 from fedsim.communication.privacy import Accountant
-from fedsim.core.special_cases import LARGER_ROUND
+from fedsim.core.records.special_cases import LARGER_ROUND
 from fedsim.formats.deployments import upgrade_server_state
 from fedsim.problems.sharing import declared_last
 from fedsim.simulation.engine import Simulation

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.files import read_text
+from fedsim.core.disk.files import read_text
 
 
 def upgraded_base(content: Mapping[str, Any], path: Path) -> Mapping[str, Any]:

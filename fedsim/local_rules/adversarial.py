@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import MOST_ITERATIONS, check_int, check_number, check_optional_number
-from fedsim.core.device_copies import moved
+from fedsim.core.tensors.device_copies import moved
 
 InputGradient = Callable[[Tensor, Tensor], Tensor]
 """A function that returns the gradient of the loss with respect to examples ``[n, ...]``, given these examples and

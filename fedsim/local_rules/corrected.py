@@ -11,8 +11,8 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import is_fedsim
-from fedsim.core.shortcuts import ending_override
+from fedsim.core.user_code.introspection import is_fedsim
+from fedsim.core.user_code.shortcuts import ending_override
 
 
 class CorrectedSGD(LocalSGD):

@@ -13,8 +13,8 @@ from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, PlannedTask, Work
 from fedsim.core.checks import MOST_ITERATIONS, check_bool, check_int, check_number
-from fedsim.core.device_copies import moved
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.tensors.device_copies import moved
 from fedsim.optimizers import Optimizer
 from fedsim.optimizers.base import Memory
 

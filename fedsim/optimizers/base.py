@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_number
+from fedsim.core.settings.arguments import Recorded
 from fedsim.core.vectors import Layout
 
 SGD_RATE = 0.1

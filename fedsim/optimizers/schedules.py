@@ -11,9 +11,9 @@ import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_number, without_omegaconf
 from fedsim.core.errors import ConfigError
+from fedsim.core.settings.arguments import Recorded
 from fedsim.core.vectors import row_norms
 from fedsim.optimizers.warmup import accept_warmup, create_with_warmup, warming_up, warmup_of, with_warmup
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, check_int, check_number
-from fedsim.core.device_copies import moved
+from fedsim.core.tensors.device_copies import moved
 from fedsim.core.vectors import Layout, row_norms
 from fedsim.optimizers.base import LayerInputs, Memory, Optimizer
 

@@ -21,9 +21,9 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, TypeVar, cast
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import is_fedsim
 
 _Class = TypeVar("_Class", bound=type[Any])
 _Method = TypeVar("_Method", bound=Callable[..., float])

@@ -13,7 +13,7 @@ from matplotlib.ticker import MaxNLocator
 
 from fedsim.core.checks import check_choice, suggest
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.core.log import PERSONAL
+from fedsim.core.records.log import PERSONAL
 from fedsim.plots.curves import MAXIMUM_VALUE, X_LABELS
 from fedsim.plots.legends import explain
 from fedsim.plots.single_run import first_run

@@ -15,9 +15,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_choice, check_number
+from fedsim.core.disk.outputs import check_outputs
 from fedsim.core.errors import ConfigError, FedsimError, error_text
-from fedsim.core.outputs import check_outputs
-from fedsim.core.terminal import print_wrapped
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.plots.calibration import calibration
 from fedsim.plots.client_curves import chosen_metric, client_legend, client_metrics
 from fedsim.plots.clients import distinct_partitions, participation, partition, topology

@@ -11,7 +11,7 @@ from matplotlib.ticker import MaxNLocator
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.log import EVENT_COLUMNS
+from fedsim.core.records.log import EVENT_COLUMNS
 from fedsim.plots.legends import explain
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import StyleOptions, check_style

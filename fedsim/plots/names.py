@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from fedsim.core.method_names import METHOD_NAMES
+from fedsim.core.records.method_names import METHOD_NAMES
 from fedsim.runs import Run
 from fedsim.runs.choice_names import choice_of
 from fedsim.runs.grouping.cases import value_name

@@ -19,8 +19,8 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import AutoMinorLocator, Formatter, LogLocator, MaxNLocator, NullFormatter, ScalarFormatter
 from numpy.typing import ArrayLike, NDArray
 
+from fedsim.core.disk.outputs import output
 from fedsim.core.errors import ConfigError, one_line
-from fedsim.core.outputs import output
 from fedsim.plots.fonts import one_font_warning
 from fedsim.plots.layout import FittingLayout
 from fedsim.plots.text import artist_label, fitted, literal, wrapped

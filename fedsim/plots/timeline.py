@@ -13,8 +13,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from numpy.typing import NDArray
 
-from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.costs import BACKHAUL
 from fedsim.plots.legends import explain, note_size
 from fedsim.plots.options import Limits
 from fedsim.plots.single_run import first_run

@@ -11,8 +11,8 @@ import torch
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_int
 from fedsim.core.errors import ConfigError, SimulationError
-from fedsim.core.gpu import GpuFlags, check_device, gpu_identity
 from fedsim.core.randomness import Randomness
+from fedsim.core.tensors.gpu import GpuFlags, check_device, gpu_identity
 from fedsim.problems import Problem
 from fedsim.training import TaskInput, TaskResult
 

@@ -15,10 +15,10 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
-from fedsim.core.gpu import available_device
 from fedsim.core.process import return_freed_memory
 from fedsim.core.process.threads import Threads, free_cores
 from fedsim.core.randomness import Randomness
+from fedsim.core.tensors.gpu import available_device
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, no_result
 from fedsim.pool.job import may_run_elsewhere
 from fedsim.problems import Problem

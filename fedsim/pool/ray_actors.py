@@ -18,9 +18,9 @@ from torch import Tensor
 
 from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError, error_text
-from fedsim.core.gpu_keys import GPU_KEYS
 from fedsim.core.process.settings import process_settings
 from fedsim.core.randomness import Randomness
+from fedsim.core.records.gpu_keys import GPU_KEYS
 from fedsim.pool.base import Pool
 from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, own_node
 from fedsim.pool.nodes import NodeWait, can_run

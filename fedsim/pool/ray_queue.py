@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedsim.core.name_lists import shortened
+from fedsim.core.messages.name_lists import shortened
 from fedsim.training import TaskInput
 
 if TYPE_CHECKING:

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import torch
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.gpu import DEFAULT_FLAGS, gpu_identity
+from fedsim.core.messages.repeats import run_warnings, shown_by
 from fedsim.core.process import arithmetic
 from fedsim.core.process.settings import adopt_settings
-from fedsim.core.repeats import run_warnings, shown_by
+from fedsim.core.tensors.gpu import DEFAULT_FLAGS, gpu_identity
 from fedsim.pool.transport import (
     Parts,
     Places,
@@ -48,7 +48,7 @@ class WorkerInfo(NamedTuple):
 
     host: str
     arithmetic: dict[str, str]
-    """The worker's results of :func:`arithmetic_with` and of :func:`~fedsim.core.gpu.gpu_identity`."""
+    """The worker's results of :func:`arithmetic_with` and of :func:`~fedsim.core.tensors.gpu.gpu_identity`."""
     shares_memory: bool
     """Whether the worker can open the driver's regions. Only a worker on the same machine can."""
     trials: Sequence[Trial] = ()

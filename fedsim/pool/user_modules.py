@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.snapshot import has_source, read_source
+from fedsim.core.user_code.snapshot import has_source, read_source
 from fedsim.pool.transport import OF_THE_PROCESS, Parts, pack_with_code, unpack_with_code, user_modules
 
 

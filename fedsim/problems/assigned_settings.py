@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core.arguments import has_own_constructor
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.settings.arguments import has_own_constructor
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.problems.metric_columns import first_target
 
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")

@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedsim.client.context import ConvexBound, ExampleChange
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import Overridable
 from fedsim.core.randomness import Draw, Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.core.vectors import Layout, read_tensors, same_values
 from fedsim.problems.own_data import default_data_sha256, reset_data_declarations
 from fedsim.problems.scoring.predictions import Predictions
@@ -115,7 +115,10 @@ class Problem(Overridable, Recorded, ABC):
     @property
     def metric_directions(self) -> dict[str, str]:
         """The directions that ``better`` and ``target_metric`` state, by metric. They are stored with a run."""
-        from fedsim.core.directions import check_better, direction_of_target  # a strategy's import does not need it
+        from fedsim.core.records.directions import (  # a strategy's import does not need it
+            check_better,
+            direction_of_target,
+        )
 
         return direction_of_target(self.target_metric) | check_better(self.better)
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.files import Leaf, NpzFile

@@ -12,9 +12,9 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import is_fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.core.spellings import in_order
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset, examples_sha256
 from fedsim.data.encoding import IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fedsim.core.directions import assume_direction
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.directions import assume_direction
 
 
 def metric_columns(problem: Any) -> list[str]:

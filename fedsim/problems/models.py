@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from torch.nn.functional import gelu, relu
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_bool, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
+from fedsim.core.settings.arguments import Recorded
 from fedsim.data.dataset import Dataset
 
 

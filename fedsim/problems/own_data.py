@@ -3,7 +3,7 @@
 from typing import Any
 
 from fedsim.core.errors import error_text, warn_once
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.user_code.introspection import is_fedsim
 
 
 def reset_data_declarations(cls: Any, base: Any) -> None:

@@ -14,9 +14,9 @@ from typing import Any, ClassVar, Unpack, cast
 
 from matplotlib.figure import Figure
 
+from fedsim.core.disk.outputs import check_outputs, is_output, output
 from fedsim.core.errors import one_line
-from fedsim.core.outputs import check_outputs, is_output, output
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.messages.warning_kinds import Warned
 from fedsim.plots.options import FigureOptions, StyleOptions, check_options
 from fedsim.plots.style import OwnAxes, titled
 from fedsim.report.computed.claims import ClaimResult

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import AT_EDGE, Warned, about, with_plain_texts
+from fedsim.core.messages.warning_kinds import AT_EDGE, Warned, about, with_plain_texts
 from fedsim.report.computed.choice import Candidate, Choice, Criterion, edges, values_text
 from fedsim.report.wording.conditions import unpriced_work
 from fedsim.runs import Run

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, Unpack
 
 from fedsim.core.checks import check_choice, check_optional_int
+from fedsim.core.disk.outputs import check_outputs, is_output
 from fedsim.core.errors import ConfigError
-from fedsim.core.outputs import check_outputs, is_output
-from fedsim.core.terminal import print_wrapped
-from fedsim.core.warning_kinds import WithTopics
+from fedsim.core.messages.terminal import print_wrapped
+from fedsim.core.messages.warning_kinds import WithTopics
 from fedsim.plots.options import CommandOptions, figure_options
 from fedsim.report.base import TABLE_FILE, BaseReport, file_names
 from fedsim.report.earlier_table import older_table

@@ -7,9 +7,9 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
+from fedsim.core.disk.files import read_text
+from fedsim.core.disk.outputs import is_output, output
 from fedsim.core.errors import ConfigError
-from fedsim.core.files import read_text
-from fedsim.core.outputs import is_output, output
 from fedsim.report.results_table import ARGUMENTS, STD_FILES, ResultsTable
 
 OUTDATED = "Outdated: this table is older than the report in its folder. "

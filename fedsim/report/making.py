@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from fedsim.core.checks import check_int
-from fedsim.core.warning_kinds import WithTopics, with_case_names, with_plain_texts
+from fedsim.core.messages.warning_kinds import WithTopics, with_case_names, with_plain_texts
 from fedsim.report.computed.baselines import find_baselines
 from fedsim.report.computed.claims import ClaimResult, claim_results
 from fedsim.report.computed.comparison import compare

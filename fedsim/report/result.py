@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_choice
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.messages.warning_kinds import Warned
 from fedsim.plots.curves import XAxis
 from fedsim.plots.names import shown_label
 from fedsim.plots.options import FigureOptions, StyleOptions

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from fedsim.core.checks import check_choice, suggest
+from fedsim.core.disk.outputs import check_outputs, output
 from fedsim.core.errors import ConfigError
-from fedsim.core.outputs import check_outputs, output
 from fedsim.plots.names import method_label, with_graph_name
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.measures import COSTS, OWN, WORDS, finite_samples, run_values

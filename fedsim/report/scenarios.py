@@ -14,8 +14,8 @@ from matplotlib.figure import Figure
 from typing_extensions import override
 
 from fedsim.core.checks import check_choice, parse_scalar
-from fedsim.core.outputs import output
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.disk.outputs import output
+from fedsim.core.messages.warning_kinds import Warned
 from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
 from fedsim.plots.style import OwnAxes
 from fedsim.report.base import BaseReport

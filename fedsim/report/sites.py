@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, TextIO, Unpack
 import numpy as np
 from matplotlib.figure import Figure
 
+from fedsim.core.disk.outputs import is_output, output
 from fedsim.core.errors import one_line
-from fedsim.core.outputs import is_output, output
 from fedsim.data.summary import counted
 from fedsim.plots.fonts import families_for
 from fedsim.plots.lines import Looks

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, ParamSpec, TypeVar
 
 from fedsim.core.checks import similar_name
-from fedsim.core.usual_names import python_hint
+from fedsim.core.messages.usual_names import python_hint
 from fedsim.runs.limits import LIMITS
 from fedsim.strategy import Strategy
 

@@ -17,9 +17,9 @@ from itertools import islice
 from types import FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 
-from fedsim.core.config_hash import EXECUTION_KEYS as EXECUTION_KEYS
-from fedsim.core.introspection import attributes_of, is_fedsim, is_users
-from fedsim.core.torch_optimizers import TORCH_OPTIMIZER, torch_optimizers
+from fedsim.core.settings.config_hash import EXECUTION_KEYS as EXECUTION_KEYS
+from fedsim.core.settings.torch_optimizers import TORCH_OPTIMIZER, torch_optimizers
+from fedsim.core.user_code.introspection import attributes_of, is_fedsim, is_users
 
 
 class PartPlace(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedsim.core.files import write
+from fedsim.core.disk.files import write
 
 PAUSED = "paused"
 """The run waits for the ranking of its grid."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fedsim.core.errors import one_line
-from fedsim.core.name_lists import joined
+from fedsim.core.messages.name_lists import joined
 
 SITES = "sites"
 """The key of the summary with the fields of a :class:`SiteRecord` for each client."""

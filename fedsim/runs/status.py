@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from fedsim.core.files import is_locked, read_text
+from fedsim.core.disk.files import is_locked, read_text
 from fedsim.runs.loading import FAILURE_FILE, MARKER, is_complete, member_statuses
 from fedsim.runs.pause_marks import pause_status
 

@@ -4,8 +4,8 @@ The event loop names no particular account. :mod:`fedsim.simulation.opening` dec
 
 To add a total, as ``tests/support/added_total.py`` does:
 
-1. Append a ``Cost`` with ``is_optional=True`` and a ``text`` to ``COSTS`` of ``core/costs.py``. With ``ranked``,
-   reports rank methods by it. Describe the column below ``METRIC_COLUMNS`` of ``core/log.py``.
+1. Append a ``Cost`` with ``is_optional=True`` and a ``text`` to ``COSTS`` of ``core/records/costs.py``. With
+   ``ranked``, reports rank methods by it. Describe the column below ``METRIC_COLUMNS`` of ``core/records/log.py``.
 2. Append a subclass of :class:`Account` with this ``column`` to ``ACCOUNTS``. Its ``of`` returns None unless a setting
    asks for it, so that other runs keep their tables. The next round's tasks start before an evaluation, so count in
    ``on_task_close`` what only finished tasks should add.
@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.costs import optional_costs
+from fedsim.core.records.costs import optional_costs
 from fedsim.simulation.messages import Transfer
 from fedsim.simulation.state import RunState
 from fedsim.simulation.stop import Stop
@@ -67,7 +67,7 @@ class Account:
     may_be_new: ClassVar[bool] = False
     """Whether a checkpoint may lack this entry, because another release or other code of the user has written it."""
     column: ClassVar[str | None] = None
-    """The name of its :meth:`total`, which has an optional row in :data:`fedsim.core.costs.COSTS`; None for none."""
+    """The name of its :meth:`total`, with an optional row in :data:`fedsim.core.records.costs.COSTS`; or None."""
 
     @classmethod
     def of(cls, sim: AccountedRun) -> Self | None:

@@ -13,8 +13,8 @@ from typing import Any, Self, cast
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.gaps import BYPASSED, MESSAGES, UNSENT
-from fedsim.core.shortcuts import ending_override
+from fedsim.core.records.gaps import BYPASSED, MESSAGES, UNSENT
+from fedsim.core.user_code.shortcuts import ending_override
 from fedsim.federation import SERVER
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.engine import Simulation

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import to_ns
-from fedsim.core.introspection import attributes_of
+from fedsim.core.user_code.introspection import attributes_of
 from fedsim.simulation.accounts import AccountedRun
 from fedsim.simulation.evaluation import Evaluation
 from fedsim.simulation.lifecycle import Lifecycle

@@ -12,7 +12,7 @@ from fedsim.communication.attacks import Attack
 from fedsim.communication.compression import Compression
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import GaussianNoise, Privacy
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.core.vectors import Layout
 from fedsim.devices import System
 from fedsim.local_rules import PersonalModel

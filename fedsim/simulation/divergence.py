@@ -1,4 +1,4 @@
-"""Advice for a run that diverges. :mod:`fedsim.core.explosion` detects such runs, without importing torch."""
+"""Advice for a run that diverges. :mod:`fedsim.core.records.explosion` detects such runs, without importing torch."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import inspect
 
 from fedsim.aggregation import PlainStep
 from fedsim.communication import Channel
-from fedsim.core.arguments import settings_of
-from fedsim.core.introspection import argument_defaults
+from fedsim.core.settings.arguments import settings_of
+from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.strategy import Strategy
 
 STRATEGY_RATES = ("lr", "solver_lr", "step_size", "server_lr")

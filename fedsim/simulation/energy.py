@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.costs import JOULES
 from fedsim.core.event_queue import LONGEST, NS, to_ns
+from fedsim.core.records.costs import JOULES
 from fedsim.devices.costs import Energy
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.messages import Transfer

@@ -22,12 +22,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.communication.privacy import Privacy
-from fedsim.core import explosion
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import to_ns
-from fedsim.core.log import METRIC_COLUMNS, PERSONAL, Log
+from fedsim.core.messages.repeats import DIVERGENCE
 from fedsim.core.randomness import needs_seeding, seeded
-from fedsim.core.repeats import DIVERGENCE
+from fedsim.core.records import explosion
+from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.vectors import ALIGNED, column_blocks, same_bits
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, each_model

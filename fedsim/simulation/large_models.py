@@ -8,7 +8,7 @@ from __future__ import annotations
 from fedsim.aggregation import Mean
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.process.memory import LARGE_MODEL
-from fedsim.core.shortcuts import Override, ending_override
+from fedsim.core.user_code.shortcuts import Override, ending_override
 from fedsim.core.vectors import Layout
 from fedsim.simulation.selection import Oort, Selection
 from fedsim.strategy import Asynchronous, Strategy, Synchronous

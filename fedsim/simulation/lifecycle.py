@@ -57,13 +57,13 @@ from fedsim.aggregation import Mean
 from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.communication.privacy import PrivateMean
-from fedsim.core.budget import loaded
 from fedsim.core.errors import ConfigError, SimulationError, TaskError, with_place
 from fedsim.core.event_queue import NS, Phase, to_ns
-from fedsim.core.log import EVENT_COLUMNS, Log
 from fedsim.core.process import HeapGaps
 from fedsim.core.randomness import needs_seeding
-from fedsim.core.special_cases import NOT_STRICT
+from fedsim.core.records.log import EVENT_COLUMNS, Log
+from fedsim.core.records.special_cases import NOT_STRICT
+from fedsim.core.tensors.budget import loaded
 from fedsim.core.vectors import RunningSum, all_finite, widened
 from fedsim.federation import Clients, Reply
 from fedsim.simulation.accounts import AccountedRun

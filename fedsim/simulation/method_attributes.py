@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from fedsim.core.descriptions import dotted_name
+from fedsim.core.settings.descriptions import dotted_name
 from fedsim.strategy import Strategy
 
 

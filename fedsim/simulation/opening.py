@@ -6,8 +6,8 @@ from typing import Self
 
 from typing_extensions import override
 
-from fedsim.core.costs import BACKHAUL, limited_costs
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.costs import BACKHAUL, limited_costs
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.energy import Meter
 from fedsim.simulation.privacy_accounts import ClientPrivacy

@@ -10,8 +10,8 @@ from typing_extensions import override
 
 from fedsim.communication.privacy import PrivateMean
 from fedsim.core.errors import ConfigError
-from fedsim.core.shortcuts import ending_override
-from fedsim.core.special_cases import LARGER_ROUND
+from fedsim.core.records.special_cases import LARGER_ROUND
+from fedsim.core.user_code.shortcuts import ending_override
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.tasks import LiveTask
 from fedsim.strategy import Synchronous

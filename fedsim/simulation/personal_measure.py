@@ -17,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.directions import TRAIN_SET, assume_direction, direction, has_known_word, is_error
 from fedsim.core.errors import warn_once
-from fedsim.core.log import PERSONAL
+from fedsim.core.records.directions import TRAIN_SET, assume_direction, direction, has_known_word, is_error
+from fedsim.core.records.log import PERSONAL
 from fedsim.problems import Problem
 from fedsim.problems.architectures import PREFIX, architecture_of, architectures_of, each_model
 from fedsim.problems.sharing import PRIVATE

@@ -13,7 +13,7 @@ import numpy as np
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, SimulationError
-from fedsim.core.log import EVENT_COLUMNS, Log, Row
+from fedsim.core.records.log import EVENT_COLUMNS, Log, Row
 
 
 def one_number(value: Any, name: str) -> float | None:

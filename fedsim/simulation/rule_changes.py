@@ -25,11 +25,11 @@ from fedsim.client.numbers import (
     with_numbers,
 )
 from fedsim.client.overrides import PLANNING_METHODS
-from fedsim.core.arguments import own_attributes
-from fedsim.core.descriptions import SCALARS, dotted_name
 from fedsim.core.errors import ConfigError
-from fedsim.core.evidence import evidence_in
 from fedsim.core.randomness import needs_seeding
+from fedsim.core.settings.arguments import own_attributes
+from fedsim.core.settings.descriptions import SCALARS, dotted_name
+from fedsim.core.settings.evidence import evidence_in
 from fedsim.simulation.state import RunState
 from fedsim.simulation.submodels import job_of
 from fedsim.strategy import Strategy

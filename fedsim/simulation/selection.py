@@ -18,10 +18,10 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.aggregation import expected_task_seconds
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import Overridable
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.federation import Reply
 from fedsim.local_rules import Pacing
 from fedsim.optimizers.schedules import share_of_rounds

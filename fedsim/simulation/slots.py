@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.event_queue import Phase
-from fedsim.core.introspection import argument_defaults
+from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.devices.availability import Availability, Bernoulli, Cyclic, LabelCorrelated, Markov, Slotted
 from fedsim.devices.availability.slotted import counts_rounds
 from fedsim.simulation.accounts import Account, AccountedRun

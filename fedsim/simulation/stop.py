@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from fedsim.core.checks import check_optional_int, check_optional_number, check_optional_seconds
-from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.costs import limited_costs
 
 
 @dataclass(frozen=True)

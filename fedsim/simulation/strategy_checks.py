@@ -22,10 +22,10 @@ from fedsim.aggregation import Mean
 from fedsim.aggregation.server_optimizers import CALLS_BY_CLASS, counts_calls
 from fedsim.client import LocalSGD
 from fedsim.communication.privacy import PrivateMean
-from fedsim.core.arguments import Calls
-from fedsim.core.descriptions import dotted_name
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import needs_seeding
+from fedsim.core.settings.arguments import Calls
+from fedsim.core.settings.descriptions import dotted_name
 from fedsim.core.vectors import SUMMAND_REMEDY, Layout, Summand, SummandError, same_values
 from fedsim.federation import Reply
 from fedsim.simulation.method_attributes import attributes_by_base

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from fedsim.communication import Channel
-from fedsim.core.budget import loaded, tensor_of
 from fedsim.core.errors import SimulationError
+from fedsim.core.tensors.budget import loaded, tensor_of
 from fedsim.federation import Task
 from fedsim.problems.architectures import Architecture
 from fedsim.problems.sharing import PRIVATE

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import LONGEST, NS
-from fedsim.core.log import Row
+from fedsim.core.records.log import Row
 from fedsim.devices import Network
 from fedsim.devices.system import Durations
 from fedsim.federation import Task

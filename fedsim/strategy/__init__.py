@@ -26,7 +26,7 @@ module defines; threads, generators, functions and open files are not. Iterate o
 may have a different order after it was saved and loaded.
 """
 
-from fedsim.core.concurrency import Allowance
+from fedsim.core.records.concurrency import Allowance
 from fedsim.strategy.asynchronous import Asynchronous
 from fedsim.strategy.base import Strategy, Workload, suggested_time_limit
 from fedsim.strategy.client_terms import ClientTerms

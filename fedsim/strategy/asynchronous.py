@@ -7,8 +7,8 @@ from typing_extensions import override
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_optional_int
-from fedsim.core.concurrency import Allowance
-from fedsim.core.introspection import argument_defaults
+from fedsim.core.records.concurrency import Allowance
+from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.federation import Federation
 from fedsim.strategy.base import Integers, Strategy
 

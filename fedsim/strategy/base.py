@@ -13,11 +13,11 @@ from typing_extensions import override
 
 from fedsim.aggregation import Mean, PlainStep
 from fedsim.client import LocalSGD
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
-from fedsim.core.concurrency import Allowance
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import Overridable
+from fedsim.core.records.concurrency import Allowance
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import Overridable
 from fedsim.federation import Federation, Reply, Task, Timer
 from fedsim.strategy.overrides import override_of_aggregation, undeclared_override
 

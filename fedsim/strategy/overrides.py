@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from fedsim.core.shortcuts import Override, ending_override
+from fedsim.core.user_code.shortcuts import Override, ending_override
 
 
 def override_of_aggregation(strategy: object) -> Override | None:

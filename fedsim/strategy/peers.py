@@ -15,7 +15,7 @@ from fedsim.aggregation import only_uniform
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_choice
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
-from fedsim.core.shortcuts import Override, ending_override
+from fedsim.core.user_code.shortcuts import Override, ending_override
 from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
 from fedsim.topology import Ring, Topology

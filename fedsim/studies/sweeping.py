@@ -8,7 +8,7 @@ from typing import Any, Literal, overload
 from fedsim.configuration.folders import with_callers_folder
 from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.monitoring.progress import in_notebook

@@ -11,7 +11,7 @@ from typing_extensions import override
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.other_files import register_sources
 from fedsim.configuration.resolving import choice_names, resolved
-from fedsim.core.repeats import run_warnings
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.sweeps.one_run.members import MemberRunner
 from fedsim.sweeps.one_run.naming import member_key
 from fedsim.sweeps.one_run.shared_settings import fit

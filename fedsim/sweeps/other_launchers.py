@@ -21,8 +21,8 @@ from typing_extensions import override
 
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.configuration.resolving import choice_names, resolved
+from fedsim.core.disk.files import shown
 from fedsim.core.errors import FedsimError, Interrupted, error_text
-from fedsim.core.files import shown
 from fedsim.runs import is_complete, print_warning
 from fedsim.runs.foreign_handlers import ForeignHandlers
 from fedsim.runs.loading import MARKER

@@ -11,7 +11,7 @@ import pandas as pd
 
 from fedsim.core.checks import check_choice, check_int
 from fedsim.core.errors import ConfigError
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.records.log import METRIC_COLUMNS
 from fedsim.plots.bands import common_points, evaluations
 from fedsim.plots.curves import MAXIMUM_POINTS, XAxis, step_function
 from fedsim.runs import Run, main_metric

@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client.context import ExampleChoice
-from fedsim.core.device_copies import moved
 from fedsim.core.process.threads import stop_if_cancelled
 from fedsim.core.randomness import Randomness
+from fedsim.core.tensors.device_copies import moved
 
 Integers: TypeAlias = NDArray[np.int64]
 

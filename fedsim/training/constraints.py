@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.core.gpu_errors import is_gpu_failure
 from fedsim.core.randomness import Randomness
+from fedsim.core.tensors.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import same_values
 from fedsim.data.batches import map_tensors
 from fedsim.problems import Problem

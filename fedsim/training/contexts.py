@@ -19,9 +19,9 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD, StepTerms
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
-from fedsim.core.device_copies import moved
 from fedsim.core.randomness import Draw, Randomness
-from fedsim.core.step_losses import StepLosses, collecting
+from fedsim.core.tensors.device_copies import moved
+from fedsim.core.tensors.step_losses import StepLosses, collecting
 from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem

@@ -17,9 +17,9 @@ from typing import TypeVar
 
 import torch
 
-from fedsim.core.gpu import GpuFlags
-from fedsim.core.gpu_errors import forget_shown_warnings, is_rejection, on_alert, strict_mode
-from fedsim.core.special_cases import NOT_DETERMINISTIC, NOT_STRICT
+from fedsim.core.records.special_cases import NOT_DETERMINISTIC, NOT_STRICT
+from fedsim.core.tensors.gpu import GpuFlags
+from fedsim.core.tensors.gpu_errors import forget_shown_warnings, is_rejection, on_alert, strict_mode
 from fedsim.training.tasks import TaskInput, TaskResult
 
 Train = Callable[[Sequence[TaskInput]], list[TaskResult]]

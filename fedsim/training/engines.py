@@ -20,9 +20,9 @@ from torch import Tensor
 from torch.func import functional_call, vjp, vmap
 from typing_extensions import override
 
-from fedsim.core import step_losses
-from fedsim.core.gpu import reproducible
-from fedsim.core.gpu_errors import is_gpu_failure
+from fedsim.core.tensors import step_losses
+from fedsim.core.tensors.gpu import reproducible
+from fedsim.core.tensors.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
 from fedsim.problems.gradients.chains import Chain

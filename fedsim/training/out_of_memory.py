@@ -8,7 +8,7 @@ halved; both change the rounding.
 from __future__ import annotations
 
 from fedsim.core.errors import error_text
-from fedsim.core.gpu_errors import SMALLER_MODEL, is_gpu_full
+from fedsim.core.tensors.gpu_errors import SMALLER_MODEL, is_gpu_full
 from fedsim.problems import Problem
 from fedsim.problems.base import details_of
 from fedsim.problems.supervised import Supervised

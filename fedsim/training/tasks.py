@@ -82,7 +82,7 @@ class TaskResult:
     logged: tuple[str, ...] = field(default=(), kw_only=True)
     """The warnings that a Ray worker has logged while it trained the task's group. The driver repeats them."""
     special_cases: tuple[str, ...] = field(default=(), kw_only=True)
-    """The :mod:`~fedsim.core.special_cases` that the trainer has met."""
+    """The :mod:`~fedsim.core.records.special_cases` that the trainer has met."""
 
 
 def out_of_memory_message(tasks: int) -> str:

@@ -31,8 +31,13 @@ from fedsim.communication.example_privacy import PrivateSteps
 from fedsim.core.errors import error_text, warn_once
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import has_drawn, seeded
-from fedsim.core.thread_generator import BACKWARD_DRAWS, can_have_own_generator, own_generator, without_checkpoints
-from fedsim.core.torch_optimizers import torch_optimizers
+from fedsim.core.settings.torch_optimizers import torch_optimizers
+from fedsim.core.tensors.thread_generator import (
+    BACKWARD_DRAWS,
+    can_have_own_generator,
+    own_generator,
+    without_checkpoints,
+)
 from fedsim.core.vectors import Layout, same_values
 from fedsim.optimizers import TorchOptimizer
 from fedsim.problems import Problem

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedsim.client import LocalSGD
-from fedsim.core.gpu_errors import is_rejection
+from fedsim.core.tensors.gpu_errors import is_rejection
 from fedsim.training.contexts import CorrectionTypeError
 from fedsim.training.tasks import TaskInput
 

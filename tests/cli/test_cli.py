@@ -16,7 +16,7 @@ import yaml
 
 from fedsim.cli.main import main
 from fedsim.configuration.choices import GROUPS
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
 
 QUICK = ["problem=quadratic", "rounds=2", "clients=8", "cohort=2"]
 

@@ -19,9 +19,9 @@ from fedsim.configuration.choices import choices
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.constructors import convert
 from fedsim.configuration.overrides import read_words
-from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
+from fedsim.core.settings.config_hash import config_sha256
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 import fedsim
 from fedsim.cli.main import FIGURE_NAMES, main
 from fedsim.configuration.compose import Composer
-from fedsim.core.usual_names import USUAL_KEYS, USUAL_METHODS
+from fedsim.core.messages.usual_names import USUAL_KEYS, USUAL_METHODS
 from fedsim.report.writing.figures import FIGURES
 from fedsim.strategies.fedavg import FedAvg
 

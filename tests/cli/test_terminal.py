@@ -13,8 +13,8 @@ from rich.console import Console
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.terminal import wrap
-from fedsim.core.warning_kinds import about
+from fedsim.core.messages.terminal import wrap
+from fedsim.core.messages.warning_kinds import about
 from fedsim.report.writing.warning_lines import print_by_kind
 from fedsim.runs.monitoring.progress import LiveProgress
 

@@ -14,9 +14,9 @@ import pandas as pd
 import pytest
 
 from fedsim.cli.main import main
+from fedsim.core.disk.safe_pickle import load_plain
 from fedsim.core.event_queue import NS
 from fedsim.core.randomness import Randomness
-from fedsim.core.safe_pickle import load_plain
 from fedsim.devices.traces import TraceAvailability, TraceCompute, TraceNetwork, load_trace
 
 

@@ -15,8 +15,8 @@ from torch.nn import functional
 import fedsim
 from fedsim import Classification, LocalSGD, Stop
 from fedsim.communication.attacks import Backdoor, LabelFlip
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.randomness import Randomness, torch_seeded
-from fedsim.core.repeats import shown_texts
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import Iid
 from fedsim.problems.convex import Quadratic

@@ -13,7 +13,7 @@ from fedsim import ConfigError, LocalSGD
 from fedsim.cli.deploy_source import settings_of
 from fedsim.cli.main import main
 from fedsim.configuration.compose import Composer, compose_run
-from fedsim.core.repeats import run_warnings
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.optimizers import AdamW, Nesterov, Optimizer, Schedule, TorchOptimizer
 from fedsim.problems.huggingface import HuggingFace
 from fedsim.runs.preparation.own_defaults import apply_default_rate

@@ -13,7 +13,7 @@ from fedsim.configuration import compose
 from fedsim.configuration.compose import Composer
 from fedsim.configuration.overrides import expand, read_words
 from fedsim.configuration.resolving import choice_names, resolved
-from fedsim.core.repeats import run_warnings
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.sweeps.one_run.naming import folder_name, subdir
 
 

@@ -12,7 +12,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, compose_run
 from fedsim.configuration.overrides import read_words
-from fedsim.core.shell import override
+from fedsim.core.messages.shell import override
 from fedsim.runs import load
 
 COMMAND = ["strategy=fedbuff", "strategy.buffer_size=3", "local.lr=0.5", "local.steps=2", "clients=12", "out=Käse"]

@@ -11,7 +11,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import CONFIG_FOLDER
 from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import ConfigError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from fedsim.cli.deploy import deployment_settings
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.files import yaml_text
+from fedsim.core.disk.files import yaml_text
 
 
 def read(text, folder):

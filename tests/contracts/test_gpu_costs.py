@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import fedsim
-from fedsim.core.device_copies import Uploads, moved, readable
 from fedsim.core.randomness import Randomness
+from fedsim.core.tensors.device_copies import Uploads, moved, readable
 from fedsim.data.partitions import Iid
 from fedsim.pool.transport import pack, unpack
 from fedsim.strategies.scaffold import ScaffoldSteps
@@ -103,7 +103,7 @@ def assert_agree(found: list[TaskResult], expected: list[TaskResult]) -> None:
 
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_more_steps_add_no_waits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.core.step_losses._STEPS_AT_ONCE", 2)
+    monkeypatch.setattr("fedsim.core.tensors.step_losses._STEPS_AT_ONCE", 2)
     monkeypatch.setattr("fedsim.training.batches.EXAMPLES_AT_ONCE", 1)
     problem, jobs, waits = PROBLEMS[name](), {"train": fedsim.LocalSGD(batch_size=2, clip=1, momentum=0.5)}, []
     expected = trainer_for(problem, jobs, Randomness(0)).train(tasks_of(problem, 5)[:2])
@@ -224,7 +224,7 @@ def test_an_upload_is_never_stale() -> None:
 def test_uploads_keep_few_models_and_none_that_is_gone(
     budget: int, kept: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.core.device_copies.KEPT_BYTES", budget)
+    monkeypatch.setattr("fedsim.core.tensors.device_copies.KEPT_BYTES", budget)
     upload, models = Uploads(DEVICE), [torch.zeros(2) for _ in range(3)]
     copies = [weakref.ref(upload(model)) for model in models]
     assert [each() is not None for each in copies] == kept

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.core.errors import ConfigError, Interrupted
-from fedsim.core.gpu import reproducible
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.randomness import Randomness
-from fedsim.core.repeats import shown_texts
+from fedsim.core.tensors.gpu import reproducible
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool, ray_worker
 from fedsim.pool.ray import RayPool

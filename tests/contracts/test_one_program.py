@@ -16,7 +16,7 @@ from support.releases import unpacked
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.report import make_report
 from fedsim.studies import StudyResult
 

@@ -18,7 +18,7 @@ import fedsim
 from fedsim.cli import gpu_checks
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
-from fedsim.core.gpu import reproducible
+from fedsim.core.tensors.gpu import reproducible
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool

@@ -14,7 +14,7 @@ from support.stored_runs import stopped_command
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.compose import compose_run
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.studies import StudyResult
 from fedsim.sweeps.on_ray import node_run
 from fedsim.sweeps.on_ray.cluster_run import ClusterRun

@@ -7,7 +7,7 @@ import torch
 
 import fedsim
 from fedsim.communication.attacks import SignFlip
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.data.partitions import Natural
 from fedsim.devices.traces import TraceCompute
 from fedsim.problems.models import Logistic

@@ -15,8 +15,8 @@ import pytest
 from support import needs
 
 import fedsim
+from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import ConfigError
-from fedsim.core.safe_pickle import unpickled
 from fedsim.data import Dataset
 from fedsim.data.packaged import Flights, MovieLens, Schools, package_path
 from fedsim.data.partitions import Natural

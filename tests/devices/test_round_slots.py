@@ -12,7 +12,7 @@ from support.every_strategy import run
 
 import fedsim
 from fedsim.core.errors import SimulationError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.devices.availability import Bernoulli, Diurnal
 
 BY_ROUND = ["problem=quadratic", "clients=12", "availability=bernoulli", "availability.slot=round", "rounds=12"]

@@ -13,7 +13,7 @@ import pytest
 
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.data.partitions import PartitionFile
 from fedsim.devices.converters.flash import read_speeds
 from fedsim.devices.edges import EdgeFile

@@ -3,8 +3,8 @@
 import pytest
 
 from fedsim import ConfigError, System
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.randomness import Randomness
-from fedsim.core.repeats import shown_texts
 from fedsim.devices.availability import Bernoulli, Cyclic, Diurnal, Markov
 from fedsim.devices.compute import ConstantCompute
 

@@ -15,7 +15,7 @@ from support.grids import IMAGES, deployed, grid_of, killed
 from fedsim.cli.main import main
 from fedsim.communication.privacy import epsilon
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.release_keys import DRAWN_NUMBERS
+from fedsim.core.records.release_keys import DRAWN_NUMBERS
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.messages import TRAIN, DeploymentConfig
 from fedsim.runs.loading import IDENTITY_FILE

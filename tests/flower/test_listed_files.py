@@ -16,7 +16,7 @@ from flwr.cli.build import build_fab_from_disk
 
 from fedsim.cli.main import main
 from fedsim.core.errors import SimulationError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.flower.launch.app_files import NAMED_CODE
 from fedsim.flower.launch.local import LocalDeployment
 from fedsim.flower.messages import DeploymentConfig

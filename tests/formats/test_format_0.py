@@ -12,7 +12,7 @@ from support.releases import RELEASES, unpacked
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.config_hash import config_sha256
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.runs import load_all
 from fedsim.runs.grouping.groups import as_groups
 

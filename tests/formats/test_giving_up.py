@@ -15,7 +15,7 @@ from support.stored_runs import COMMANDS, simulate, stopped_command
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import Interrupted
-from fedsim.core.release_keys import EXACT_SUMS
+from fedsim.core.records.release_keys import EXACT_SUMS
 from fedsim.formats.from_2 import from_2
 from fedsim.runs import load_all
 from fedsim.strategies.scaffold import Scaffold

@@ -24,8 +24,8 @@ from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, simulate, st
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core import FORMAT
-from fedsim.core.config_hash import config_sha256
-from fedsim.core.release_keys import DRAWN_NUMBERS
+from fedsim.core.records.release_keys import DRAWN_NUMBERS
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.formats.from_2 import release_of
 from fedsim.report import make_report
 from fedsim.runs.grouping.groups import as_groups

@@ -24,7 +24,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core import FORMAT
-from fedsim.core.stored_names import stored_name
+from fedsim.core.settings.stored_names import stored_name
 from fedsim.formats import from_2
 from fedsim.formats.renamed import RENAMED
 from fedsim.runs.grouping.groups import as_groups

@@ -24,9 +24,9 @@ from torch.utils.checkpoint import checkpoint
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.randomness import has_drawn, seeded
-from fedsim.core.repeats import shown_texts
-from fedsim.core.thread_generator import can_have_own_generator, own_generator
+from fedsim.core.tensors.thread_generator import can_have_own_generator, own_generator
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.problems.supervised import Supervised

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.core.errors import ConfigError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.pool import InlinePool
 from fedsim.pool.transport import pack_with_code, unpack_with_code
 from fedsim.problems.gradients.flat_module import FlatModule

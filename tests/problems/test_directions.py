@@ -16,9 +16,9 @@ from fedsim import Classification, Stop
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.command_line import compose_command
-from fedsim.core.directions import direction
 from fedsim.core.errors import ConfigError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
+from fedsim.core.records.directions import direction
 from fedsim.data.partitions import Iid
 from fedsim.problems.models import Logistic
 from fedsim.report.computed.comparison import compare

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 
 import fedsim
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.data import Iid
 from fedsim.problems.gradients import head
 from fedsim.problems.gradients.head import private_parameters

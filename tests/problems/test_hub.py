@@ -17,8 +17,8 @@ from torch import nn
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.randomness import Randomness
-from fedsim.core.repeats import shown_texts
 from fedsim.flower.node.learner import _kept_learner
 from fedsim.problems.pretrained.hub import commit_of, image_settings, load
 

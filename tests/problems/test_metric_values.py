@@ -16,8 +16,8 @@ from support.small_federation import CLIENTS, THREE, arrays, problem, simulate, 
 import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.randomness import Randomness
-from fedsim.core.repeats import shown_texts
 from fedsim.data.partitions import Iid, Natural
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.fedavg import FedAvg

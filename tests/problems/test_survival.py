@@ -13,11 +13,11 @@ import torch
 import fedsim
 from fedsim import ConfigError, Dataset, Regression
 from fedsim.cli.main import main
-from fedsim.core.concordance import concordance
 from fedsim.core.randomness import Randomness
 from fedsim.data import TableFile
 from fedsim.data.partitions import Natural
 from fedsim.problems.models import Logistic
+from fedsim.problems.scoring.concordance import concordance
 from fedsim.problems.scoring.survival import cox, discrete_hazard
 from fedsim.strategies.fedavg import FedAvg
 

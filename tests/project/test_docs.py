@@ -16,7 +16,7 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.configuration.overrides import expand
-from fedsim.core.method_names import FAMILIES
+from fedsim.core.records.method_names import FAMILIES
 
 PAGES = [ROOT / name for name in manual.PAGES]
 COMPATIBILITY = "docs/reference/compatibility.md"

@@ -17,7 +17,7 @@ from time_budget.history import NO_CHANGE, Change, History
 from time_budget.selection import CHECK, TEST, Budget, select
 from time_budget.times import Case
 
-from fedsim.core.import_record import TEXTS
+from fedsim.core.user_code.import_record import TEXTS
 from fedsim.pool.transport import user_modules
 
 SECONDS = {"a::cheap": 1, "a::row[0]": 2, "a::row[1]": 2.1, "a::other": 3, "b::near": 6, "c::page": 4, "c::new": 5}

@@ -10,7 +10,7 @@ import pytest
 from support.every_strategy import NAMES, WALKING, assembled
 
 import fedsim
-from fedsim.core.concurrency import Allowance
+from fedsim.core.records.concurrency import Allowance
 from fedsim.devices.network import NoNetwork
 from fedsim.report import make_report
 from fedsim.report.making import report_of_cases

@@ -14,7 +14,7 @@ from support.written_runs import FEDAVG, FEDBUFF, made_up_run, write_run
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.warning_kinds import AT_EDGE, Warned
+from fedsim.core.messages.warning_kinds import AT_EDGE, Warned
 from fedsim.report import make_report
 from fedsim.report.making import report_of_cases
 from fedsim.report.writing.figures import ratio_figure, vary_figure

@@ -12,7 +12,7 @@ from support.written_runs import groups_of, made_up_run, write_run
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.overrides import parse
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.data import Dataset
 from fedsim.problems.models import Logistic
 from fedsim.report import make_report

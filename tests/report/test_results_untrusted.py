@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedsim.cli.main import main
-from fedsim.core.files import read_yaml, yaml_text
+from fedsim.core.disk.files import read_yaml, yaml_text
 
 NAME = "\x1b]0;title\x07<script>alert(1)</script> $\\frac{$\n|"
 

@@ -10,7 +10,7 @@ import pytest
 from scipy import stats
 from support.written_runs import made_up_run
 
-from fedsim.core.warning_kinds import AT_EDGE, Warned
+from fedsim.core.messages.warning_kinds import AT_EDGE, Warned
 from fedsim.report.making import report_of_cases
 from fedsim.report.wording.opening import verdict_lines
 from fedsim.report.wording.tables import TextTable

@@ -10,7 +10,7 @@ import yaml
 from support.written_runs import made_up_run, write_run
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import Warned, about, by_kind, with_case_names
+from fedsim.core.messages.warning_kinds import Warned, about, by_kind, with_case_names
 from fedsim.report import make_report
 from fedsim.report.choosing import choose
 from fedsim.report.computed.baselines import find_baselines

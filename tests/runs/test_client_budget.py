@@ -20,8 +20,9 @@ from fedsim.aggregation.robust import Median
 from fedsim.cli.main import main
 from fedsim.communication.compression import TopK
 from fedsim.communication.privacy import GaussianNoise
-from fedsim.core import budget, files
+from fedsim.core.disk import files
 from fedsim.core.process import resources
+from fedsim.core.tensors import budget
 from fedsim.data.partitions import Iid
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import NoNetwork
@@ -160,8 +161,8 @@ def test_a_checkpoint_cannot_name_other_files(tmp_path: Path) -> None:
         ({**file, "name": f"../{kept.name}"}, "is not the name of a client's state"),
         ({**file, "name": str(kept.path)}, "is not the name of a client's state"),
         ({**file, "name": kept.name, "folder": str(tmp_path)}, "cannot be read"),
-        ({KIND: "object", "class": "fedsim.core.budget:KeptTensor", "state": {}}, "cannot contain"),
-        ({KIND: "object", "class": "fedsim.core.budget:MemoryBudget", "state": {}}, "cannot contain"),
+        ({KIND: "object", "class": "fedsim.core.tensors.budget:KeptTensor", "state": {}}, "cannot contain"),
+        ({KIND: "object", "class": "fedsim.core.tensors.budget:MemoryBudget", "state": {}}, "cannot contain"),
     ):
         content = io.BytesIO()
         torch.save({"format": 2, "state": packed}, content)

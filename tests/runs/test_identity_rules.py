@@ -12,7 +12,7 @@ import torch
 from support import ROOT
 
 import fedsim
-from fedsim.core.snapshot import Snapshot, keeping
+from fedsim.core.user_code.snapshot import Snapshot, keeping
 from fedsim.data.partitions import PartitionFile
 from fedsim.runs import Run
 from fedsim.runs.provenance import identity

@@ -13,7 +13,7 @@ import pytest
 from support import ROOT
 
 from fedsim.configuration.compose import compose_run
-from fedsim.core.snapshot import Source
+from fedsim.core.user_code.snapshot import Source
 from fedsim.runs import Run
 from fedsim.runs.grouping.origins import origin_warnings
 from fedsim.runs.provenance.code import strategy_files

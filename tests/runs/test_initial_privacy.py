@@ -18,7 +18,7 @@ from fedsim import CheckpointSchedule, ConfigError, Dataset, GaussianNoise, Roun
 from fedsim.cli.main import main
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import epsilon
-from fedsim.core.release_keys import FALSE_EPSILON, UNSOUND
+from fedsim.core.records.release_keys import FALSE_EPSILON, UNSOUND
 from fedsim.data.partitions import Dirichlet, Iid
 from fedsim.formats.from_2 import from_2
 from fedsim.formats.upgrade import upgrade_summary

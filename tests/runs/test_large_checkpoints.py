@@ -17,7 +17,7 @@ import torch
 from support import hashes
 
 import fedsim
-from fedsim.core import files
+from fedsim.core.disk import files
 from fedsim.runs.storage import checkpoint, recorder
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.strategies.fedavg import FedAvg

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from support import Hooks, plain_system
 
 import fedsim
-from fedsim.core.log import EVENT_COLUMNS, LINK_COLUMNS, METRIC_COLUMNS, NOT_HASHED
+from fedsim.core.records.log import EVENT_COLUMNS, LINK_COLUMNS, METRIC_COLUMNS, NOT_HASHED
 from fedsim.data import Dataset
 from fedsim.devices import Faults, availability, compute, network
 from fedsim.pool import InlinePool

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.core.errors import warn_once
-from fedsim.core.repeats import counting_repeats, print_for_a_run, shown_texts
+from fedsim.core.messages.repeats import counting_repeats, print_for_a_run, shown_texts
 from fedsim.strategies.fedavg import FedAvg
 
 CODE = """import warnings

@@ -20,9 +20,9 @@ from support import Hooks, Scripted, StopAfter, StoppedError, apply, resumable
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import Interrupted
 from fedsim.core.process.signals import SIGNALS
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.devices import Faults
 from fedsim.devices.compute import LognormalCompute
 from fedsim.devices.network import ConstantNetwork

@@ -17,8 +17,8 @@ import torch
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core.config_hash import config_sha256
-from fedsim.core.files import read_yaml, yaml_text
+from fedsim.core.disk.files import read_yaml, yaml_text
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import CheckpointError
 

@@ -18,8 +18,8 @@ from support import hashes
 
 import fedsim
 from fedsim.cli.main import main
-from fedsim.core import files
-from fedsim.core.repeats import shown_texts
+from fedsim.core.disk import files
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.runs.storage import directory as record
 from fedsim.strategies.fedbuff import FedBuff
 

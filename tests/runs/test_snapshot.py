@@ -16,7 +16,7 @@ import pytest
 import fedsim
 from fedsim.configuration.constructors import locate
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.snapshot import Snapshot, Source, adopt_snapshot, current_snapshot, keeping
+from fedsim.core.user_code.snapshot import Snapshot, Source, adopt_snapshot, current_snapshot, keeping
 from fedsim.pool.user_modules import DriversModules, pack_module
 from fedsim.runs.provenance.code.hashes import code_entries
 from fedsim.runs.provenance.code.imported_files import files_of_module

@@ -17,8 +17,8 @@ from support.releases import unpacked
 import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.choices import CONFIG_FOLDER, GROUPS
-from fedsim.core.config_hash import config_sha256
-from fedsim.core.files import read_yaml, yaml_text
+from fedsim.core.disk.files import read_yaml, yaml_text
+from fedsim.core.settings.config_hash import config_sha256
 
 MODULE = "open('ran', 'a').close()\nimport fedsim\nclass Thing(fedsim.Tracker): pass\n"
 NAMES = {"strategy": "heterofl", "model": "huggingface", "data": "table", "privacy": "examples"}

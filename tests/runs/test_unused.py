@@ -12,7 +12,7 @@ from fedsim.aggregation.robust import Median
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.devices import Faults
 from fedsim.devices.availability import Charging
 from fedsim.devices.compute import LognormalCompute

@@ -18,7 +18,7 @@ from support.grids import SMALL, deployed, grid_of
 from fedsim.cli.main import main
 from fedsim.configuration.command_line import compose_command
 from fedsim.core.errors import warn_once
-from fedsim.core.repeats import run_warnings
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.flower.launch import local
 from fedsim.flower.messages import DeploymentSettings
 from fedsim.flower.server.attendance import Attendance

@@ -12,7 +12,7 @@ import yaml
 from support import ROOT, TESTS
 
 import fedsim
-from fedsim.core.costs import limited_costs, optional_costs
+from fedsim.core.records.costs import limited_costs, optional_costs
 from fedsim.devices import Faults
 from fedsim.devices.availability import Markov
 from fedsim.runs.limits import LIMITS

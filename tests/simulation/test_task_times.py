@@ -11,7 +11,7 @@ import pytest
 
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import LONGEST, NS
-from fedsim.core.log import EVENT_COLUMNS
+from fedsim.core.records.log import EVENT_COLUMNS
 from fedsim.devices.network import NoNetwork
 from fedsim.simulation.starting import timed_steps
 from fedsim.simulation.tasks import ARRIVED, DispatchArguments, LiveTask, Plans, whole_numbers

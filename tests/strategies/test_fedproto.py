@@ -27,7 +27,7 @@ from torch.nn.functional import cross_entropy
 import fedsim
 from fedsim import CheckpointSchedule, LocalSGD
 from fedsim.communication.attacks import LabelFlip
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.local_rules import Ditto
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedproto import FedProto

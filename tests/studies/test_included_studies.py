@@ -14,7 +14,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.configuration.yaml_files import read_settings
 from fedsim.core.errors import ConfigError
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.report import make_report
 from fedsim.studies.command import INCLUDED, SITES, _study_file
 from fedsim.studies.definition.cases import cases_of

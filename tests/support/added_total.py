@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from fedsim.core.costs import COSTS, Cost, Ranked
+from fedsim.core.records.costs import COSTS, Cost, Ranked
 
 COSTS.append(
     Cost(

@@ -17,8 +17,8 @@ from support.small_runs import flat, small
 import fedsim
 from fedsim import ConfigError, LocalSGD
 from fedsim.configuration.constructors import build
-from fedsim.core.config_hash import config_sha256
 from fedsim.core.errors import ListForNumberError
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.optimizers import CosineDecay, ExponentialDecay, LinearDecay, RefinedDecay, RexDecay, Schedule, StepDecay
 from fedsim.runs.provenance.code.digest import Digest
 from fedsim.strategies.centralized import Centralized

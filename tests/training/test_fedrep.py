@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
-from fedsim.core.repeats import shown_texts
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.local_rules import FedRep
 from fedsim.optimizers import MFAC, MKOR, AdaBelief, AdamW, LocalAdagrad, Nesterov, Optimizer
 from fedsim.optimizers.base import Memory

@@ -17,8 +17,8 @@ from torch.nn.functional import cross_entropy
 
 import fedsim
 from fedsim import LocalSGD
+from fedsim.core.messages.repeats import shown_texts
 from fedsim.core.randomness import Randomness
-from fedsim.core.repeats import shown_texts
 from fedsim.data import Dataset, Iid
 from fedsim.local_rules.sam import SAM
 from fedsim.optimizers import AdamW

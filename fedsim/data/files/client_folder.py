@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.disk.files import open_plain
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.files import open_plain
 from fedsim.data.arrays import item_type
 from fedsim.data.files.reading import unreadable
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import error_text
-from fedsim.core.safe_pickle import unpickled
 from fedsim.data.arrays import as_array
 from fedsim.data.files.reading import unreadable
 from fedsim.data.limits import check_fits

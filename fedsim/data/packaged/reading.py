@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import ConfigError
-from fedsim.core.safe_pickle import unpickled
 from fedsim.data.public import PUBLIC, how_to_get
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_choice
+from fedsim.core.settings.arguments import Recorded
 from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.encoding import Encoding

@@ -9,11 +9,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int, check_optional_int
+from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness
-from fedsim.core.safe_pickle import unpickled
+from fedsim.core.settings.arguments import Recorded
 from fedsim.data.dataset import SCALED, Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.packaged.reading import Features, package_path, unexpected_file

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
-from fedsim.core.introspection import argument_defaults, is_fedsim
 from fedsim.core.randomness import Randomness
+from fedsim.core.settings.arguments import Recorded
+from fedsim.core.user_code.introspection import argument_defaults, is_fedsim
 
 Indices = NDArray[np.int64]
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.safe_pickle import unpickled
 from fedsim.core.spellings import warn_of_similar_names
 from fedsim.data.assignment import Indices, _indices
 from fedsim.data.limits import check_bytes, check_fits

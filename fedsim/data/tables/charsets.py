@@ -5,7 +5,7 @@ from __future__ import annotations
 import gzip
 from pathlib import Path
 
-from fedsim.core.decoding import as_utf8
+from fedsim.core.disk.decoding import as_utf8
 from fedsim.data.limits import COPIES_OF_TEXT, check_fits, memory_limit
 
 BLOCK = 2**24

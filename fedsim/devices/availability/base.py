@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arguments import Recorded
 from fedsim.core.randomness import Ids, Randomness
+from fedsim.core.settings.arguments import Recorded
 
 States = NDArray[np.bool_]
 """True for each client that is online, ``[clients]``."""

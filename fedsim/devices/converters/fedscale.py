@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.checks import check_number
+from fedsim.core.disk.safe_pickle import load_plain
 from fedsim.core.errors import ConfigError
-from fedsim.core.safe_pickle import load_plain
 from fedsim.devices.converters.devices import Columns, Presence, device_entries, positive_numbers
 
 TRAINING_PER_INFERENCE = 3.0

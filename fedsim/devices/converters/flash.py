@@ -19,7 +19,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.decoding import as_utf8
+from fedsim.core.disk.decoding import as_utf8
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.devices.converters.devices import Columns, Presence, Span, device_entries, merged, positive_numbers
 

@@ -18,9 +18,9 @@ from typing import Any
 import tomli_w
 from pathspec import GitIgnoreSpec
 
+from fedsim.core.disk.outputs import OUTPUT_LIST
 from fedsim.core.errors import ConfigError, one_line, warn_once
-from fedsim.core.introspection import is_fedsim, is_user_code
-from fedsim.core.outputs import OUTPUT_LIST
+from fedsim.core.user_code.introspection import is_fedsim, is_user_code
 from fedsim.flower import internals
 from fedsim.flower.launch.commands import APP_PROJECT, check_app
 from fedsim.flower.launch.ignored_files import IgnoredFiles

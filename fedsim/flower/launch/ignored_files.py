@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
-from fedsim.core.git import git
+from fedsim.core.disk.git import git
 
 _END = "\0"
 """Ends each pattern and path. Otherwise pathspec lets ``!folder`` include all files in the folder, unlike Git."""

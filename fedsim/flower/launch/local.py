@@ -27,7 +27,7 @@ from typing import BinaryIO
 import psutil
 
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
-from fedsim.core.repeats import PREFIX, shown_texts
+from fedsim.core.messages.repeats import PREFIX, shown_texts
 from fedsim.flower.launch.commands import Command, Commands
 from fedsim.flower.messages import STARTED
 from fedsim.flower.programs.proxies import without_proxy

@@ -14,8 +14,8 @@ import safetensors.torch
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor
 
+from fedsim.core.disk.files import write
 from fedsim.core.errors import FedsimError, error_text
-from fedsim.core.files import write
 from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.messages import EvaluationRequest, MessageError, TaskRequest, pack_tensors, unpack_tensors
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from fedsim.core.files import read_json, write
+from fedsim.core.disk.files import read_json, write
 from fedsim.flower.messages import DeploymentConfig
 
 

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection
 
 from fedsim.core.errors import one_line
-from fedsim.core.name_lists import shortened
+from fedsim.core.messages.name_lists import shortened
 
 logger = logging.getLogger("fedsim")
 

@@ -26,8 +26,8 @@ from typing_extensions import override
 
 from fedsim.communication.example_privacy import ExampleAccountant
 from fedsim.communication.privacy import Accountant, PrivateMean
+from fedsim.core.disk.files import read_json, shown, sync, write
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import read_json, shown, sync, write
 from fedsim.flower.messages import CONFIG_KEY, DeploymentConfig, DeploymentSettings
 from fedsim.flower.server.deployment import Deployment
 from fedsim.flower.server.remote_tasks import keep_to_epsilon

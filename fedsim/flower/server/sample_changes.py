@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.shortcuts import ending_override
+from fedsim.core.user_code.shortcuts import ending_override
 from fedsim.simulation.engine import Simulation
 from fedsim.strategy import Strategy
 

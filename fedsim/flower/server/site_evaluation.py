@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.core.errors import PoolLostError, one_line
-from fedsim.core.log import PERSONAL
-from fedsim.core.repeats import DIVERGENCE
+from fedsim.core.messages.repeats import DIVERGENCE
+from fedsim.core.records.log import PERSONAL
 from fedsim.flower.messages import HELD_OUT, MessageError
 from fedsim.flower.server.failures import FIRST_FAILURES
 from fedsim.flower.server.pulls import Pulls

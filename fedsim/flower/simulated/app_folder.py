@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from fedsim.core.checks import check_path, suggest
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.introspection import is_user_code
+from fedsim.core.user_code.introspection import is_user_code
 
 
 class App:

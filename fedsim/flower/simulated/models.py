@@ -29,7 +29,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.records.log import METRIC_COLUMNS
 from fedsim.core.vectors import Layout
 from fedsim.federation import Reply
 from fedsim.flower import internals

@@ -34,8 +34,8 @@ from typing import Any
 
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, to_ns
-from fedsim.core.introspection import is_user_code
 from fedsim.core.randomness import Draw
+from fedsim.core.user_code.introspection import is_user_code
 from fedsim.flower.internals import replaced
 
 TICK = 1_000

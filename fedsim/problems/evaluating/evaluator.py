@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedsim.core.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
+from fedsim.core.tensors.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.data.batches import tensors_in
 from fedsim.problems.gradients.conversion import is_altered
 from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.device_copies import mirrored
+from fedsim.core.tensors.device_copies import mirrored
 from fedsim.data.batches import map_tensors, moved
 from fedsim.data.examples import Examples
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, batch_rows, read_batches

@@ -11,8 +11,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.introspection import attributes_of, is_users
 from fedsim.core.randomness import Randomness
+from fedsim.core.user_code.introspection import attributes_of, is_users
 from fedsim.data.batches import Inputs, plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set

@@ -8,8 +8,8 @@ from contextlib import nullcontext
 import torch
 from torch import Tensor, nn
 
-from fedsim.core import step_losses
-from fedsim.core.device_copies import readable
+from fedsim.core.tensors import step_losses
+from fedsim.core.tensors.device_copies import readable
 from fedsim.problems.scoring.measures import Measure, label_counts
 
 

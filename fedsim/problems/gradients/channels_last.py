@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.thread_generator import without_checkpoints
+from fedsim.core.tensors.thread_generator import without_checkpoints
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.conversion import damages_memory
 from fedsim.problems.gradients.flat_module import FlatModule

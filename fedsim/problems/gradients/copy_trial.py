@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import error_text
-from fedsim.core.introspection import is_users
 from fedsim.core.randomness import seeded
+from fedsim.core.user_code.introspection import is_users
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.frozen import shared_weights

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import warn_once
-from fedsim.core.gpu_errors import is_gpu_full
+from fedsim.core.tensors.gpu_errors import is_gpu_full
 from fedsim.data.batches import moved
 
 

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedsim.core import step_losses
+from fedsim.core.tensors import step_losses
 from fedsim.core.vectors import Layout
 
 Views = dict[str, Tensor]

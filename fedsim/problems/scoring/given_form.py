@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from fedsim.core.device_copies import moved
+from fedsim.core.tensors.device_copies import moved
 from fedsim.data.given import FLOATS
 
 

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.core.device_copies import moved
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.tensors.device_copies import moved
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.examples import Examples

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.checks import check_number
-from fedsim.core.device_copies import moved
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.tensors.device_copies import moved
 from fedsim.core.vectors import same_values
 from fedsim.problems.scoring.measures import (
     Measure,

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.records.log import METRIC_COLUMNS
 
 
 def is_reserved(column: str) -> bool:

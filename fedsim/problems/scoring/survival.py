@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedsim.core.checks import check_int, check_number
-from fedsim.core.concordance import concordance
-from fedsim.core.device_copies import moved
 from fedsim.core.errors import ListForNumberError
+from fedsim.core.tensors.device_copies import moved
+from fedsim.problems.scoring.concordance import concordance
 from fedsim.problems.scoring.measures import Measure
 
 INTERVALS, MAXIMUM_INTERVALS = 10, 1000
@@ -59,7 +59,7 @@ def risks(outputs: Tensor) -> Tensor:
 
 
 def c_index(outputs: Tensor, targets: Tensor) -> float:
-    """Harrell's C of the :func:`risks`, see :func:`~fedsim.core.concordance.concordance`."""
+    """Harrell's C of the :func:`risks`, see :func:`~fedsim.problems.scoring.concordance.concordance`."""
     return concordance(risks(outputs).numpy(), *targets.double().numpy().T)
 
 

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from fedsim.core.device_copies import mirrored
 from fedsim.core.errors import ConfigError, error_text, warn_once
+from fedsim.core.tensors.device_copies import mirrored
 from fedsim.data.batches import Inputs, copied
 from fedsim.data.labels import IGNORED
 from fedsim.problems.torch_modules.named_gpu import reject_named_gpu

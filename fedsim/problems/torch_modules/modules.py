@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.gpu_errors import SMALLER_MODEL, is_gpu_full
-from fedsim.core.name_lists import shortened
+from fedsim.core.messages.name_lists import shortened
 from fedsim.core.randomness import seeded
+from fedsim.core.tensors.gpu_errors import SMALLER_MODEL, is_gpu_full
 from fedsim.problems.torch_modules.frozen import is_huggingface, shared_weights
 from fedsim.problems.torch_modules.references import deep_copy
 from fedsim.problems.torch_modules.scripted import is_scripted

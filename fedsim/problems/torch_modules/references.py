@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedsim.core.checks import is_omegaconf
-from fedsim.core.introspection import attributes_of, global_names, is_user_code, is_users
+from fedsim.core.user_code.introspection import attributes_of, global_names, is_user_code, is_users
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _REBUILT = (tuple, partial, MethodType, BuiltinMethodType, weakref.ref)

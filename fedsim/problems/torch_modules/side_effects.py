@@ -38,7 +38,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedsim.core.introspection import attributes_of, is_user_code
+from fedsim.core.user_code.introspection import attributes_of, is_user_code
 from fedsim.problems.torch_modules.instructions import Uses, uses_of
 from fedsim.problems.torch_modules.modules import global_hooks, has_gradient_hooks
 

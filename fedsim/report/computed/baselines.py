@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import about, with_plain_texts
+from fedsim.core.messages.warning_kinds import about, with_plain_texts
 from fedsim.runs import print_warning
 from fedsim.runs.grouping.groups import Groups, distinctions
 from fedsim.runs.grouping.labels import own_mark

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedsim.core.checks import check_choice
-from fedsim.core.directions import TRAIN_SET
 from fedsim.core.errors import ConfigError
-from fedsim.core.explosion import explosion
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.records.directions import TRAIN_SET
+from fedsim.core.records.explosion import explosion
+from fedsim.core.records.log import METRIC_COLUMNS
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
 from fedsim.report.computed.run_metrics import late_mean, mean_or_nan
 from fedsim.report.computed.targets import Target, choose_target, cost_at_target

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from fedsim.core.directions import largest_difference
+from fedsim.core.records.directions import largest_difference
 from fedsim.report.computed.measures import OWN, metric_value, over_folds, spans_decades
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.report.computed.summaries import by_seed

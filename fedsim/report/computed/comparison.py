@@ -14,7 +14,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from fedsim.core.costs import BACKHAUL
+from fedsim.core.records.costs import BACKHAUL
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.report.computed.summaries import Summary, Totals, difference, mean_cost, summarise, totals
 from fedsim.report.computed.targets import Target

@@ -8,8 +8,8 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from fedsim.core.concurrency import ALLOWANCE, Allowance
 from fedsim.core.errors import FedsimError
+from fedsim.core.records.concurrency import ALLOWANCE, Allowance
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Interval, over_seeds
 from fedsim.runs.reference import is_reference

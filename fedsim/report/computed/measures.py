@@ -9,7 +9,7 @@ from functools import partial
 
 import numpy as np
 
-from fedsim.core import costs
+from fedsim.core.records import costs
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.run_metrics import late_mean
 from fedsim.report.computed.summaries import by_seed, final_and_best

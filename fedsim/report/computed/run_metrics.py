@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from fedsim.core.directions import DIRECTIONS
-from fedsim.core.explosion import explosion
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.records.directions import DIRECTIONS
+from fedsim.core.records.explosion import explosion
+from fedsim.core.records.log import METRIC_COLUMNS
 from fedsim.runs import Run
 from fedsim.runs.results import Floats
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.core.directions import largest_difference
 from fedsim.core.errors import one_line
+from fedsim.core.records.directions import largest_difference
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
 from fedsim.report.computed.run_metrics import mean_or_nan

@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
-from fedsim.core.costs import limited_costs, optional_costs
-from fedsim.core.directions import DIRECTIONS, assume_direction, direction
 from fedsim.core.errors import ConfigError
-from fedsim.core.log import METRIC_COLUMNS, PERSONAL
+from fedsim.core.records.costs import limited_costs, optional_costs
+from fedsim.core.records.directions import DIRECTIONS, assume_direction, direction
+from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL
 from fedsim.report.computed.run_metrics import how_diverged, metrics_of, stated_directions
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.groups import Groups, without_references

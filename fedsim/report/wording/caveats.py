@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from fedsim.core.gaps import BYPASSED
-from fedsim.core.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
-from fedsim.core.warning_kinds import Warned, about
+from fedsim.core.messages.warning_kinds import Warned, about
+from fedsim.core.records.gaps import BYPASSED
+from fedsim.core.records.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
 from fedsim.report.computed.measures import COSTS, WORDS

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from fedsim.core.concurrency import Allowance
-from fedsim.core.costs import BACKHAUL
 from fedsim.core.errors import FedsimError
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.messages.warning_kinds import Warned
+from fedsim.core.records.concurrency import Allowance
+from fedsim.core.records.costs import BACKHAUL
 from fedsim.report.computed.concurrency import allowance_of
 from fedsim.report.wording.sentences import named_few
 from fedsim.runs import Run

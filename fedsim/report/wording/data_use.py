@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.messages.warning_kinds import Warned
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.origins import named_groups

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple, Self
 
 from fedsim.core.errors import one_line
-from fedsim.core.warning_kinds import by_kind
+from fedsim.core.messages.warning_kinds import by_kind
 from fedsim.report.wording.tables import TextTable
 
 VERDICT_LINES, OVERVIEW_WIDTH = 6, 100

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedsim.core.name_lists import joined
+from fedsim.core.messages.name_lists import joined
 from fedsim.data.summary import counted
 from fedsim.runs.grouping.cases import Case
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from fedsim.core.name_lists import joined
+from fedsim.core.messages.name_lists import joined
 from fedsim.data.summary import counted
 from fedsim.report.computed.site_results import MOST_ROWS, NOTHING, Site, SiteResults
 from fedsim.report.wording.opening import Aside

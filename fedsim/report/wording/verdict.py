@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from fedsim.core.name_lists import joined
-from fedsim.core.warning_kinds import AT_EDGE, by_kind
+from fedsim.core.messages.name_lists import joined
+from fedsim.core.messages.warning_kinds import AT_EDGE, by_kind
 from fedsim.data.summary import counted
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, OWN, WORDS

@@ -15,8 +15,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedsim.core.checks import check_number
+from fedsim.core.disk.outputs import is_output
 from fedsim.core.errors import ConfigError
-from fedsim.core.outputs import is_output
 from fedsim.plots.bands import mean_and_band
 from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_overview, overview_figure
 from fedsim.plots.estimates import Point, draw_points, draw_ratios, place_values, point_legend, ratio_rows, row_label

@@ -20,7 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedsim.core.errors import one_line
-from fedsim.core.terminal import terminal_width
+from fedsim.core.messages.terminal import terminal_width
 from fedsim.report.wording.opening import OVERVIEW_WIDTH, VERDICT_LINES, Opening, verdict_lines
 from fedsim.report.wording.overview import MISSED_PLACE, UNDECIDED_PLACE, UNTESTED_PLACE, column_key, interval_legend
 from fedsim.report.wording.tables import TextTable

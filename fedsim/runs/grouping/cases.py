@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.checks import reject_truth_value
-from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.costs import limited_costs
 from fedsim.runs.grouping.group_list import Groups
 
 _OPTIONAL_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedsim.core.text_hashes import is_text_hash
+from fedsim.core.settings.text_hashes import is_text_hash
 from fedsim.runs.grouping.folds import run_key
 from fedsim.runs.provenance.program import UNSET, Allowed, release_of, shared_code, shared_values
 from fedsim.runs.results import Run

@@ -26,8 +26,8 @@ import numpy.typing as npt
 from scipy.special import stdtrit
 
 from fedsim.core.errors import ConfigError
-from fedsim.core.name_lists import shortened
-from fedsim.core.warning_kinds import about, with_plain_texts
+from fedsim.core.messages.name_lists import shortened
+from fedsim.core.messages.warning_kinds import about, with_plain_texts
 from fedsim.runs.grouping.compared_settings import comparable_settings, settings_and_evidence
 from fedsim.runs.grouping.evidence import ALLOWS_CHANGES, Evidence, differing, without_copies, without_outputs
 from fedsim.runs.grouping.folds import run_key

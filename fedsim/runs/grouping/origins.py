@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
-from fedsim.core.gpu_keys import GPU_KEYS
-from fedsim.core.name_lists import shortened
-from fedsim.core.release_keys import BEGUN_BY, FALSE_EPSILON
-from fedsim.core.warning_kinds import Warned, about
+from fedsim.core.messages.name_lists import shortened
+from fedsim.core.messages.warning_kinds import Warned, about
+from fedsim.core.records.gpu_keys import GPU_KEYS
+from fedsim.core.records.release_keys import BEGUN_BY, FALSE_EPSILON
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.run_values import DATA_HASH

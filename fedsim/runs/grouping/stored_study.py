@@ -9,8 +9,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedsim.core.disk.files import read_yaml
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import read_yaml
 from fedsim.formats.studies import is_tuning_of_study
 from fedsim.runs.grouping.cases import checked_cases, methods_by_label
 from fedsim.runs.grouping.group_list import (

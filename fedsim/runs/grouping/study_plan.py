@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
+from fedsim.core.disk.files import read_text, write
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import read_text, write
 from fedsim.runs.results import read_mapping
 
 PLAN_FILE = ".fedsim-plan.json"

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.core import FORMAT
+from fedsim.core.disk.files import write
 from fedsim.core.errors import ConfigError
-from fedsim.core.files import write
-from fedsim.core.warning_kinds import Warned
+from fedsim.core.messages.warning_kinds import Warned
 from fedsim.formats.upgrade import format_of
 from fedsim.runs.results import read_mapping
 

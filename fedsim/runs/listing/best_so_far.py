@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedsim.core.directions import direction
 from fedsim.core.errors import FedsimError
+from fedsim.core.records.directions import direction
 from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
 from fedsim.runs.listing.plan_table import by_label, joined, wrapped
 from fedsim.runs.meanings import validation_twin

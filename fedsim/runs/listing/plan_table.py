@@ -12,7 +12,7 @@ from itertools import zip_longest
 from rich.cells import cell_len
 
 from fedsim.core.errors import one_line
-from fedsim.core.terminal import print_wrapped
+from fedsim.core.messages.terminal import print_wrapped
 from fedsim.data.summary import counted
 from fedsim.runs.grouping.study_plan import FINAL, TUNING, MethodPlan, StudyPlan
 from fedsim.runs.pause_marks import PAUSED

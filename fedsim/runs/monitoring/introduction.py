@@ -9,9 +9,9 @@ from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
+from fedsim.core.disk.files import shown
 from fedsim.core.errors import one_line
-from fedsim.core.files import shown
-from fedsim.core.method_names import METHOD_NAMES
+from fedsim.core.records.method_names import METHOD_NAMES
 from fedsim.data.summary import counted
 from fedsim.runs.choice_names import choice_of, has_other_class
 from fedsim.runs.parts import find

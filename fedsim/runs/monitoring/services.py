@@ -16,8 +16,8 @@ from typing import Any
 
 from typing_extensions import override
 
+from fedsim.core.disk.files import open_plain, write
 from fedsim.core.errors import ConfigError
-from fedsim.core.files import open_plain, write
 from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.tracking import Tracker
 

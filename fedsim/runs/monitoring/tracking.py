@@ -15,9 +15,9 @@ import yaml
 from typing_extensions import override
 
 from fedsim.core.checks import check_path
+from fedsim.core.disk.files import open_plain, write, write_new
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.files import open_plain, write, write_new
-from fedsim.core.log import METRIC_COLUMNS
+from fedsim.core.records.log import METRIC_COLUMNS
 
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter

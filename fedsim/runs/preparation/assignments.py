@@ -9,9 +9,9 @@ from __future__ import annotations
 import copy
 from typing import Any
 
-from fedsim.core.arguments import Calls, Recorded, described, has_own_constructor, own_attributes
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.settings.arguments import Calls, Recorded, described, has_own_constructor, own_attributes
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.parts import PARTS, find, sections
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.shortcuts import ending_override
+from fedsim.core.user_code.shortcuts import ending_override
 from fedsim.data.limits import check_fits
 from fedsim.devices.availability import Availability
 from fedsim.devices.generated_graphs import BarabasiAlbert, ErdosRenyi, GeneratedGraph, RandomRegular, WattsStrogatz

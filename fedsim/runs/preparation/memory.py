@@ -13,8 +13,8 @@ import torch
 
 from fedsim.aggregation import expected_task_seconds
 from fedsim.aggregation.robust import RobustRule
+from fedsim.core.disk.files import shown
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.files import shown
 from fedsim.core.process import cores, total_memory, usable_memory
 from fedsim.core.process.memory import TOLERATED_GROWTH
 from fedsim.core.randomness import seeded

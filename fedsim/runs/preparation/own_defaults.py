@@ -13,8 +13,8 @@ import yaml
 from fedsim.aggregation import PlainStep
 from fedsim.client import LocalSGD
 from fedsim.client.sgd import has_default_rate
-from fedsim.core.arguments import Calls
-from fedsim.core.introspection import attributes_of
+from fedsim.core.settings.arguments import Calls
+from fedsim.core.user_code.introspection import attributes_of
 from fedsim.optimizers import Optimizer
 from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem

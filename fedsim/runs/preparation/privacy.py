@@ -11,7 +11,7 @@ import numpy as np
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.communication.privacy import Accountant, GaussianNoise, Inherited, PrivateMean, composed_epsilon
 from fedsim.core.errors import ConfigError
-from fedsim.core.shortcuts import ending_override
+from fedsim.core.user_code.shortcuts import ending_override
 from fedsim.data.tables.settings import RANGES
 from fedsim.devices.availability import Always
 from fedsim.problems import LabelledProblem

@@ -10,7 +10,7 @@ from torch import nn
 from fedsim.communication.privacy import Privacy
 from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
-from fedsim.core.release_keys import DRAWN_NUMBERS
+from fedsim.core.records.release_keys import DRAWN_NUMBERS
 from fedsim.data.fitting import Fit
 from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fedsim.core.checks import check_accuracy, check_choice
-from fedsim.core.directions import assume_direction, direction, has_known_word, how_to_state
 from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.records.directions import assume_direction, direction, has_known_word, how_to_state
 from fedsim.problems import Problem
 from fedsim.simulation.best import validation_metric
 from fedsim.simulation.evaluation import Spacing

@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fedsim.core.arguments import settings_of
 from fedsim.core.errors import ConfigError
-from fedsim.core.release_keys import DRAWN_NUMBERS, UNSOUND
+from fedsim.core.records.release_keys import DRAWN_NUMBERS, UNSOUND
+from fedsim.core.settings.arguments import settings_of
 from fedsim.data.tables.settings import as_list
 from fedsim.problems.held_out import BY_EXAMPLE, SPLIT_SEED, GivenSplit
 from fedsim.problems.supervised import Supervised

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.config_hash import values_sha256
+from fedsim.core.settings.config_hash import values_sha256
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import Partition, PartitionFile
 from fedsim.devices import Availability, Compute, Network

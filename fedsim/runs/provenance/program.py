@@ -15,11 +15,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedsim.core.disk.files import write
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import write
-from fedsim.core.name_lists import shortened
-from fedsim.core.release_keys import BEGUN_BY, SCRIPTS
-from fedsim.core.text_hashes import is_text_hash
+from fedsim.core.messages.name_lists import shortened
+from fedsim.core.records.release_keys import BEGUN_BY, SCRIPTS
+from fedsim.core.settings.text_hashes import is_text_hash
 from fedsim.runs.provenance.stored_files import TEXT_HASHES, VALUES, code_versions, entry_of, strategy_hashes
 from fedsim.runs.results import Run, read_mapping
 

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.client import LocalSGD
-from fedsim.core.introspection import argument_defaults
-from fedsim.core.release_keys import EXACT_SUMS
+from fedsim.core.records.release_keys import EXACT_SUMS
+from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
 from fedsim.problems.held_out import split_entries

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from fedsim.core.introspection import argument_defaults, attributes_of, slots_of
+from fedsim.core.user_code.introspection import argument_defaults, attributes_of, slots_of
 
 PLAIN = (bool, int, float, str, type(None), tuple, list, dict, set)
 

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.arrow import from_lists, from_numpy, from_values
+from fedsim.core.records.arrow import from_lists, from_numpy, from_values
 from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING, listed
 from fedsim.problems import Problem

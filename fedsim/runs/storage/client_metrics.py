@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from typing_extensions import override
 
-from fedsim.core.arrow import from_numpy
+from fedsim.core.records.arrow import from_numpy
 from fedsim.simulation.accounts import Account, AccountedRun
 from fedsim.simulation.personal_measure import Columns, with_personal_measure
 

@@ -18,8 +18,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import (
+from fedsim.core.disk.files import (
     final_name,
     is_locked,
     lock_file,
@@ -29,8 +28,18 @@ from fedsim.core.files import (
     write_draft,
     write_new,
 )
-from fedsim.core.log import EVENT_COLUMNS, LATER_COLUMNS, LINK_COLUMNS, PART, PART_NAME, Log, parquet_bytes, read_part
-from fedsim.core.outputs import is_output
+from fedsim.core.disk.outputs import is_output
+from fedsim.core.errors import ConfigError, FedsimError
+from fedsim.core.records.log import (
+    EVENT_COLUMNS,
+    LATER_COLUMNS,
+    LINK_COLUMNS,
+    PART,
+    PART_NAME,
+    Log,
+    parquet_bytes,
+    read_part,
+)
 from fedsim.pool.job import check_lasting
 from fedsim.runs.loading import FAILURE_FILE, MARKER, is_complete
 

@@ -43,10 +43,10 @@ from torch import Tensor, nn
 
 from fedsim.client import LocalSGD
 from fedsim.core.checks import is_omegaconf
-from fedsim.core.descriptions import SCALARS, array_items, dotted_name
 from fedsim.core.errors import warn_once
-from fedsim.core.evidence import variables_of
-from fedsim.core.introspection import attributes_of, is_output, is_user_code
+from fedsim.core.settings.descriptions import SCALARS, array_items, dotted_name
+from fedsim.core.settings.evidence import variables_of
+from fedsim.core.user_code.introspection import attributes_of, is_output, is_user_code
 from fedsim.runs.storage.given_lists import has_rows, note_rows, restore_rows, runs_of_rows
 from fedsim.runs.storage.given_model import GivenModel, layer_entries
 from fedsim.runs.storage.serialization import CheckpointError

@@ -12,10 +12,10 @@ from typing import Any
 
 from torch import nn
 
-from fedsim.core.arguments import CALLS, Calls, Recorded
-from fedsim.core.descriptions import SCALARS, is_dict, readable_items
 from fedsim.core.errors import warn_once
-from fedsim.core.introspection import attributes_of, is_fedsim
+from fedsim.core.settings.arguments import CALLS, Calls, Recorded
+from fedsim.core.settings.descriptions import SCALARS, is_dict, readable_items
+from fedsim.core.user_code.introspection import attributes_of, is_fedsim
 from fedsim.runs.storage.given_model import layer_entries
 from fedsim.runs.storage.given_objects import MOST, entries_of, entry_name
 from fedsim.runs.storage.serialization import Text, TextReference

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from fedsim.core import FORMAT
-from fedsim.core.config_hash import config_sha256
+from fedsim.core.disk.files import open_plain, shown, write, yaml_text
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import open_plain, shown, write, yaml_text
-from fedsim.core.log import PART_NAME, parquet_bytes
-from fedsim.core.release_keys import FALSE_EPSILON
-from fedsim.core.shell import override
+from fedsim.core.messages.shell import override
+from fedsim.core.records.log import PART_NAME, parquet_bytes
+from fedsim.core.records.release_keys import FALSE_EPSILON
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs.limits import load_continuable
 from fedsim.runs.loading import GIVEN_UP, IDENTITY_FILE

@@ -4,7 +4,8 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
 
 ``summary.json`` has these where they apply:
 
-- ``special_cases``: what the run has met, such as ``not_deterministic`` on a GPU; see ``fedsim/core/special_cases.py``
+- ``special_cases``: what the run has met, such as ``not_deterministic`` on a GPU; see
+  ``fedsim/core/records/special_cases.py``
 
 ``manifest.json`` has:
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from fedsim.core.costs import limited_costs
-from fedsim.core.log import read_table
+from fedsim.core.records.costs import limited_costs
+from fedsim.core.records.log import read_table
 from fedsim.runs.results import Run
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ConfigError, FedsimError, error_text
-from fedsim.core.introspection import is_fedsim, is_users
+from fedsim.core.user_code.introspection import is_fedsim, is_users
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.storage.added_state import complete_state
 from fedsim.runs.storage.checkpoint import CheckpointFolder

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from fedsim.core.budget import tensor_of
+from fedsim.core.tensors.budget import tensor_of
 from fedsim.problems.architectures import architectures_of, each_model, problem_of_client
 from fedsim.problems.sharing import PRIVATE
 from fedsim.runs.storage.directory import BEST

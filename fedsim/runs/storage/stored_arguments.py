@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import __version__
-from fedsim.core.arguments import Calls, accept, described, settings_of
-from fedsim.core.introspection import argument_defaults, is_fedsim
-from fedsim.core.release_keys import BEGUN_BY
-from fedsim.core.stored_names import stored_name
+from fedsim.core.records.release_keys import BEGUN_BY
+from fedsim.core.settings.arguments import Calls, accept, described, settings_of
+from fedsim.core.settings.stored_names import stored_name
+from fedsim.core.user_code.introspection import argument_defaults, is_fedsim
 from fedsim.formats.from_2 import OLD_DEFAULTS
 from fedsim.runs.limits import is_limit, load_continuable
 from fedsim.runs.parts import PARTS, find, sections

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedsim.core.disk.files import open_plain, write
 from fedsim.core.errors import FedsimError, error_text
-from fedsim.core.files import open_plain, write
 from fedsim.data.fitting import Fit
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.pretrained.hub import quietly

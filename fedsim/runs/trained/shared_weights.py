@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from fedsim.core.files import read_yaml
+from fedsim.core.disk.files import read_yaml
 from fedsim.problems.pretrained.pretrained_start import ADAPTER_CONFIG
 
 WEIGHTS = "model*.safetensors"

@@ -12,8 +12,8 @@ from typing import Any
 from fedsim.configuration.inheritance import merged
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.core.checks import check_bool, check_choice, check_int
-from fedsim.core.directions import DIRECTIONS
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.directions import DIRECTIONS
 from fedsim.report.computed.choice import CRITERIA, NEED_TARGET
 from fedsim.report.computed.measures import COSTS
 from fedsim.studies.definition import sections

@@ -11,8 +11,8 @@ from typing import Any, get_args
 from fedsim.configuration.choices import GROUPS
 from fedsim.configuration.overrides import MAX_MEMBERS, full_override
 from fedsim.core.checks import check_choice, check_int, check_number, parse_scalar, reject_truth_value, suggest
-from fedsim.core.costs import limited_costs
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.costs import limited_costs
 from fedsim.plots.curves import XAxis
 from fedsim.plots.options import CurveOptions, check_options
 from fedsim.report.writing.figures import RATIOS

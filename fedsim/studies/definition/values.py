@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedsim.core.checks import parse_scalar
-from fedsim.core.descriptions import ordinary
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
+from fedsim.core.settings.descriptions import ordinary
 
 _WITH_GRAPHS = "networkx", "fedsim.devices.graphs"
 """Modules with a class ``Graph``. They are slow to import, and already loaded if there is such an object."""

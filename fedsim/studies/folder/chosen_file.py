@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from fedsim.core.files import yaml_text
+from fedsim.core.disk.files import yaml_text
 from fedsim.studies.definition.imports import imports_of
 from fedsim.studies.definition.study import Method, Study
 from fedsim.studies.definition.values import value_text

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fedsim.core.disk.files import read_text, yaml_text
+from fedsim.core.disk.git import commit_text, git
+from fedsim.core.disk.outputs import is_output, output
 from fedsim.core.errors import one_line
-from fedsim.core.files import read_text, yaml_text
-from fedsim.core.git import commit_text, git
-from fedsim.core.introspection import is_user_code
-from fedsim.core.outputs import is_output, output
-from fedsim.core.snapshot import current_snapshot
+from fedsim.core.user_code.introspection import is_user_code
+from fedsim.core.user_code.snapshot import current_snapshot
 from fedsim.runs import print_warning
 from fedsim.studies.definition.imports import imports_of
 from fedsim.studies.definition.values import plain

@@ -23,9 +23,9 @@ from typing import IO
 import yaml
 
 from fedsim.configuration.yaml_files import SUFFIXES
+from fedsim.core.disk.files import is_held, lock_file
 from fedsim.core.errors import FedsimError
-from fedsim.core.files import is_held, lock_file
-from fedsim.core.snapshot import current_snapshot
+from fedsim.core.user_code.snapshot import current_snapshot
 from fedsim.runs import print_warning
 from fedsim.runs.results import read_mapping
 from fedsim.sweeps.one_run.members import WAIT_SECONDS

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from matplotlib.figure import Figure
 
+from fedsim.core.disk.files import yaml_text
+from fedsim.core.disk.outputs import check_outputs, is_output, output
 from fedsim.core.errors import ConfigError
-from fedsim.core.files import yaml_text
-from fedsim.core.outputs import check_outputs, is_output, output
 from fedsim.plots.options import FigureOptions
 from fedsim.pool.job import check_lasting
 from fedsim.report import Report, as_markdown

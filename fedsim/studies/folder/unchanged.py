@@ -8,8 +8,8 @@ import os
 
 import matplotlib
 
-from fedsim.core.files import read_text, write
-from fedsim.core.outputs import OUTPUT_LIST, is_output
+from fedsim.core.disk.files import read_text, write
+from fedsim.core.disk.outputs import OUTPUT_LIST, is_output
 from fedsim.runs.grouping.cases import case_list
 from fedsim.runs.grouping.study_plan import PLAN_FILE
 from fedsim.runs.provenance.code.hashes import source_hashes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from fedsim.core.config_hash import hashed_settings
+from fedsim.core.settings.config_hash import hashed_settings
 from fedsim.runs.grouping.cases import Case
 from fedsim.runs.provenance.identity import data_path
 from fedsim.studies.definition.study import Method, Study

@@ -9,10 +9,10 @@ import stat
 from dataclasses import replace
 from pathlib import Path
 
-from fedsim.core.config_hash import config_sha256
+from fedsim.core.disk.files import sync, write
 from fedsim.core.errors import FedsimError, error_text
-from fedsim.core.files import sync, write
-from fedsim.core.log import read_table
+from fedsim.core.records.log import read_table
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs import Run, load, load_unfinished
 from fedsim.runs.limits import FINAL_STATE

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.configuration.stated import without_defaults
-from fedsim.core.config_hash import hashed_settings
-from fedsim.core.costs import limited_costs
 from fedsim.core.errors import FedsimError
+from fedsim.core.records.costs import limited_costs
+from fedsim.core.settings.config_hash import hashed_settings
 from fedsim.runs import Run, print_warning
 from fedsim.runs.limits import FINAL_STATE, has_final_state
 from fedsim.runs.pause_marks import pause_status

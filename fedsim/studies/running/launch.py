@@ -14,7 +14,7 @@ from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import PLUGINS, compose, initialized_hydra
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.configuration.overrides import parse
-from fedsim.core.shell import quoted
+from fedsim.core.messages.shell import quoted
 from fedsim.runs import Run, is_complete, load
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.folder.result import TUNING

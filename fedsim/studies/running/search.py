@@ -22,7 +22,7 @@ from typing import Any
 
 from fedsim.configuration.constructors import takes_fractions
 from fedsim.core.errors import ConfigError
-from fedsim.core.warning_kinds import WithTopics
+from fedsim.core.messages.warning_kinds import WithTopics
 from fedsim.report.choosing import choose
 from fedsim.report.computed.choice import Candidate, Choice, Criterion, edge_of, is_number, numbers_of, values_text
 from fedsim.runs import Run

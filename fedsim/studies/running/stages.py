@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.core.errors import FedsimError
-from fedsim.core.repeats import counting_repeats
-from fedsim.core.warning_kinds import Warned, about
+from fedsim.core.messages.repeats import counting_repeats
+from fedsim.core.messages.warning_kinds import Warned, about
 from fedsim.report.computed.choice import NO_VALUES, values_text
 from fedsim.report.making import report_of_cases
 from fedsim.report.writing.warning_lines import print_by_kind

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedsim.core.errors import FedsimError
-from fedsim.core.warning_kinds import about
+from fedsim.core.messages.warning_kinds import about
 from fedsim.report.computed.choice import Choice, Criterion, criterion_for
 from fedsim.runs import Run
 from fedsim.runs.grouping.cases import Case

@@ -16,8 +16,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
-from fedsim.core.introspection import is_user_code, package_of
 from fedsim.core.process.settings import process_settings
+from fedsim.core.user_code.introspection import is_user_code, package_of
 from fedsim.sweeps.forking.libraries import file_of
 
 

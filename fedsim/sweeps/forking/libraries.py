@@ -17,7 +17,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from fedsim.core.introspection import is_user_code, modules_of, package_of
+from fedsim.core.user_code.introspection import is_user_code, modules_of, package_of
 from fedsim.runs.parts import objects_of, with_nested
 from fedsim.runs.provenance.code.imported_files import file_name, imports_of
 

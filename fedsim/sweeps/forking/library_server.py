@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from fedsim.core.introspection import LIBRARIES, package_of
+from fedsim.core.user_code.introspection import LIBRARIES, package_of
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import GivenCode
 from fedsim.sweeps.forking.fork_server import SERVER_ERRORS, ForkServer

@@ -29,12 +29,12 @@ from omegaconf import DictConfig
 
 from fedsim.configuration.choices import EXECUTION, default_settings
 from fedsim.core.errors import Interrupted
-from fedsim.core.process.resources import reset_peak_memory
-from fedsim.core.process.threads import limit_threads
-from fedsim.core.repeats import (
+from fedsim.core.messages.repeats import (
     shown_by,
     topic_of,
 )
+from fedsim.core.process.resources import reset_peak_memory
+from fedsim.core.process.threads import limit_threads
 from fedsim.runs.monitoring.progress import completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.trust import foreign_code

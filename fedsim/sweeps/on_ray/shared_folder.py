@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from fedsim.core.disk.files import is_held, lock_file
 from fedsim.core.errors import ConfigError, Interrupted
-from fedsim.core.files import is_held, lock_file
 from fedsim.runs.loading import MARKER
 from fedsim.sweeps.one_run.temporary import temporary_folder
 

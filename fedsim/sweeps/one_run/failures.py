@@ -11,9 +11,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
+from fedsim.core.disk.files import read_text
 from fedsim.core.errors import FedsimError, PoolLostError, error_text, user_traceback
-from fedsim.core.files import read_text
-from fedsim.core.repeats import without_numbers
+from fedsim.core.messages.repeats import without_numbers
 from fedsim.runs import is_complete, print_warning
 from fedsim.runs.storage.directory import RunDirectory
 from fedsim.sweeps.one_run.repeating import print_repetition

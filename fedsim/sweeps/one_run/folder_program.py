@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedsim.core.config_hash import hashed_settings
 from fedsim.core.errors import ConfigError
-from fedsim.core.shell import override
+from fedsim.core.messages.shell import override
+from fedsim.core.settings.config_hash import hashed_settings
 from fedsim.data.summary import counted
 from fedsim.runs import Run
 from fedsim.runs.limits import is_limit

@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from fedsim.core.errors import FedsimError
-from fedsim.core.release_keys import UNREADABLE_CHECKPOINTS
+from fedsim.core.records.release_keys import UNREADABLE_CHECKPOINTS
 from fedsim.data.summary import counted
 from fedsim.runs import Run, is_complete, load, print_warning
 from fedsim.runs.loading import MARKER

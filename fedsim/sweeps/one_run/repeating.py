@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from fedsim.configuration.choices import GROUPS, is_extra_choice
 from fedsim.configuration.folders import config_dirs
 from fedsim.core.errors import one_line
-from fedsim.core.terminal import print_wrapped
+from fedsim.core.messages.terminal import print_wrapped
 
 _OF_THE_SWEEP = re.compile(r"\+*(out=|overwrite=|hydra[./](?!searchpath))")
 _QUOTED_CHOICE = re.compile(rf'^({"|".join(GROUPS)})="(\w+)"$')

@@ -10,9 +10,9 @@ from pathlib import Path
 from rich.cells import set_cell_size
 
 from fedsim.core.errors import FedsimError, one_line
-from fedsim.core.log import PERSONAL
-from fedsim.core.repeats import without_numbers
-from fedsim.core.terminal import terminal_width, wrap
+from fedsim.core.messages.repeats import without_numbers
+from fedsim.core.messages.terminal import terminal_width, wrap
+from fedsim.core.records.log import PERSONAL
 from fedsim.runs import Run, print_warning
 from fedsim.runs.monitoring.progress import MINIMUM_NAME_WIDTH, shorten
 from fedsim.runs.results import _megabytes, format_seconds, main_metric, read_mapping

@@ -20,10 +20,10 @@ import torch
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.errors import warn_once
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.core.process import usable_memory
 from fedsim.core.process.settings import process_settings
-from fedsim.core.repeats import run_warnings
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
 from fedsim.data.encoding import Encoding
 from fedsim.data.fitting import FIT

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from fedsim.core.disk.files import DISK_FULL_ERRORS, shown
 from fedsim.core.errors import FedsimError
-from fedsim.core.files import DISK_FULL_ERRORS, shown
-from fedsim.core.shell import override
+from fedsim.core.messages.shell import override
 from fedsim.runs.storage.resuming import ChangedError
 
 

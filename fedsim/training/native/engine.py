@@ -11,7 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Correction, StepTerms
-from fedsim.core import step_losses
+from fedsim.core.tensors import step_losses
 from fedsim.problems.gradients.chains import Chain
 from fedsim.training.batches import Batch, Block
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine

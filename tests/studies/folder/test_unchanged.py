@@ -9,7 +9,7 @@ import matplotlib
 import pytest
 
 import fedsim
-from fedsim.core.outputs import output
+from fedsim.core.disk.outputs import output
 from fedsim.studies import StudyResult
 
 STUDY = {"methods": {"A": {"problem": "quadratic", "clients": 2, "cohort": 2}}, "budget": {"rounds": 2}, "seeds": [0]}

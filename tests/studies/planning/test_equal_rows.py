@@ -6,7 +6,7 @@ import pytest
 
 import fedsim
 from fedsim.configuration.compose import Composer, compose_run
-from fedsim.core.repeats import run_warnings
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.studies.definition.base_files import with_bases
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan

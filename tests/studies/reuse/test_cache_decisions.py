@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 import fedsim.studies.reuse.run_cache
-from fedsim.core.config_hash import config_sha256
+from fedsim.core.settings.config_hash import config_sha256
 from fedsim.runs.loading import MARKER
 from fedsim.studies.definition.file import read_study
 from fedsim.studies.planning.plan import Plan

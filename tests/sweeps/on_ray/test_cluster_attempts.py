@@ -18,8 +18,8 @@ from ray import exceptions
 
 import fedsim
 from fedsim.cli.main import main
+from fedsim.core.disk.files import lock_file
 from fedsim.core.errors import PoolLostError
-from fedsim.core.files import lock_file
 from fedsim.pool import connection
 from fedsim.runs.status import statuses_of
 from fedsim.studies.folder.result import StudyResult

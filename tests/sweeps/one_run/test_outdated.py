@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from fedsim.core.disk.files import lock_file
 from fedsim.core.errors import FedsimError
-from fedsim.core.files import lock_file
 from fedsim.runs.loading import IDENTITY_FILE, MARKER
 from fedsim.sweeps.one_run.outdated import Redo, earlier_runs, is_written, readable_runs, runs_once_at, set_aside
 

@@ -18,7 +18,7 @@ from PIL import Image
 import fedsim
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
-from fedsim.core.repeats import run_warnings
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.data import loading
 from fedsim.sweeps.forking import run_process
 from fedsim.sweeps.one_run import temporary

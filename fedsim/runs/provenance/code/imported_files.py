@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 
-from fedsim.core.introspection import is_fedsim, is_user_code
-from fedsim.core.snapshot import has_source, is_installed, read_source
+from fedsim.core.user_code.introspection import is_fedsim, is_user_code
+from fedsim.core.user_code.snapshot import has_source, is_installed, read_source
 
 
 def imported_files(

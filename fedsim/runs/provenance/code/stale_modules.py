@@ -13,8 +13,8 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from fedsim.core.errors import warn_once
-from fedsim.core.import_record import RELOADED, TEXTS
-from fedsim.core.snapshot import (
+from fedsim.core.user_code.import_record import RELOADED, TEXTS
+from fedsim.core.user_code.snapshot import (
     Snapshot,
     Source,
     current_snapshot,

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim import core
-from fedsim.core.introspection import modules_of
-from fedsim.core.snapshot import Source, imported_text, read_source
+from fedsim.core.user_code.introspection import modules_of
+from fedsim.core.user_code.snapshot import Source, imported_text, read_source
 from fedsim.runs.provenance.code.imported_files import imports_of
 from fedsim.runs.provenance.named_files import file_sha256
 from fedsim.runs.provenance.stored_files import CodeVersion

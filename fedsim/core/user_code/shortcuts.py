@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.user_code.introspection import is_fedsim
 
 
 class Override(NamedTuple):

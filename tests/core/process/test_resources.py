@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from fedsim.core.errors import ConfigError
+from fedsim.core.messages.repeats import run_warnings
 from fedsim.core.process import cores, resources, usable_memory
-from fedsim.core.repeats import run_warnings
 from fedsim.data.limits import check_fits
 
 

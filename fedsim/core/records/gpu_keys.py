@@ -1,4 +1,4 @@
 """Names that describe a GPU in manifests. Reports need them, and must not import torch."""
 
 GPU_KEYS = ("gpu", "cuda", "cudnn")
-"""The keys of :func:`fedsim.core.gpu.gpu_identity`."""
+"""The keys of :func:`fedsim.core.tensors.gpu.gpu_identity`."""

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.core import log as record
-from fedsim.core.log import EVENT_COLUMNS, Log
+from fedsim.core.records import log as record
+from fedsim.core.records.log import EVENT_COLUMNS, Log
 
 COLUMNS = {"a": "int64", "group": "int64", "b": "float64", "c": "string"}
 Row = tuple[Any, ...]

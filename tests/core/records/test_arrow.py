@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fedsim.core.arrow import from_lists, from_numpy, from_values, to_numpy
+from fedsim.core.records.arrow import from_lists, from_numpy, from_values, to_numpy
 
 
 @pytest.mark.parametrize(

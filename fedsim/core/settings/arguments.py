@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from fedsim.core.descriptions import (
+from fedsim.core.settings.descriptions import (
     SCALARS,
     array_items,
     dotted_name,
@@ -27,9 +27,9 @@ from fedsim.core.descriptions import (
     short_hash,
     shortened,
 )
-from fedsim.core.evidence import evidence_in, has_text
-from fedsim.core.introspection import argument_defaults, attributes_of, is_fedsim, signature
-from fedsim.core.text_hashes import text_hash
+from fedsim.core.settings.evidence import evidence_in, has_text
+from fedsim.core.settings.text_hashes import text_hash
+from fedsim.core.user_code.introspection import argument_defaults, attributes_of, is_fedsim, signature
 
 CALLS = "_constructor_calls"
 """The attribute with an object's :class:`Calls`, as JSON. As it is a text, copies, pickles and checkpoints have it,
@@ -218,7 +218,7 @@ def _recording(constructor: Callable[..., None]) -> Callable[..., None]:
         try:
             constructor(self, *args, **kwargs)
         except TypeError as error:
-            from fedsim.core.usual_names import python_hint  # only a mistake needs the table
+            from fedsim.core.messages.usual_names import python_hint  # only a mistake needs the table
 
             for name in kwargs:
                 if name not in argument_defaults(owner) and (hint := python_hint(name, argument_defaults(owner))):

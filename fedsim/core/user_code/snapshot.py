@@ -25,8 +25,8 @@ from types import CodeType, ModuleType
 
 from typing_extensions import override
 
-from fedsim.core.import_record import TEXTS, Recorder
-from fedsim.core.introspection import is_fedsim, is_user_code
+from fedsim.core.user_code.import_record import TEXTS, Recorder
+from fedsim.core.user_code.introspection import is_fedsim, is_user_code
 
 
 @dataclass

@@ -8,8 +8,8 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from fedsim.core.disk.files import open_plain
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.files import open_plain
 
 # A pickle names functions and classes, which are called when it is loaded. Here, only the names in REPLACEMENTS are
 # allowed. Instead of functions of NumPy and pandas, the replacements below are called, because with crafted arguments

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from types import ModuleType
 
-from fedsim.core.introspection import is_fedsim, is_user_code
+from fedsim.core.user_code.introspection import is_fedsim, is_user_code
 
 TEXTS: dict[str, tuple[str, bytes]] = {}
 """The module's name and its text at the latest import, by the absolute path of the file."""

@@ -8,15 +8,15 @@ import numpy as np
 import yaml
 from hydra.utils import get_object
 
-from fedsim.core.arguments import Calls, settings_of
 from fedsim.core.randomness import Randomness
+from fedsim.core.settings.arguments import Calls, settings_of
 from fedsim.data.partitions import Dirichlet, LabelTable
 from fedsim.optimizers import CosineDecay, Schedule
 from fedsim.strategies.fedbuff import FedBuff
 
 
 def test_the_arguments_of_each_dataclass_are_its_fields():
-    files = (Path(__file__).parents[2] / "conf").glob("*/*.yaml")
+    files = (Path(__file__).parents[3] / "conf").glob("*/*.yaml")
     names = {(yaml.safe_load(each.read_text()) or {}).get("_target_") for each in files} - {None}
     names.remove("fedsim.optimizers.TorchOptimizer")  # its constructor takes any arguments, and records them
     kinds = list(filter(dataclasses.is_dataclass, map(get_object, names)))

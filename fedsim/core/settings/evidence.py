@@ -21,8 +21,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedsim.core.clock_readings import is_clock_reading
-from fedsim.core.descriptions import (
+from fedsim.core.settings.clock_readings import is_clock_reading
+from fedsim.core.settings.descriptions import (
     DTYPES,
     LONGEST,
     SCALARS,
@@ -34,8 +34,8 @@ from fedsim.core.descriptions import (
     short_hash,
     shortened,
 )
-from fedsim.core.introspection import attributes_of, global_names, is_output, is_users
-from fedsim.core.text_hashes import text_hash
+from fedsim.core.settings.text_hashes import text_hash
+from fedsim.core.user_code.introspection import attributes_of, global_names, is_output, is_users
 
 DEEPEST, MOST = 5, 1000
 """The levels of objects, and the number of values, that one call reads."""

@@ -22,8 +22,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedsim.core.disk.files import open_plain, shown, write_new
 from fedsim.core.errors import SimulationError, error_text
-from fedsim.core.files import open_plain, shown, write_new
 
 FILE_NAME = re.compile(r"state-[0-9a-f]{32}")
 

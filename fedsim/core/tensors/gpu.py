@@ -14,7 +14,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.core.gpu_keys import GPU_KEYS
+from fedsim.core.records.gpu_keys import GPU_KEYS
 
 DEVICES = ("cpu", "cuda")
 
@@ -87,7 +87,7 @@ def reproducible(device: torch.device, fused_attention: bool = False, determinis
 
     Torch logs a warning for operations that cannot do this. On a CPU, or unless ``deterministic``, nothing changes.
     ``fused_attention`` allows the fused kernels of attention in training, whose gradients repeat only in
-    :func:`~fedsim.core.gpu_errors.strict_mode`.
+    :func:`~fedsim.core.tensors.gpu_errors.strict_mode`.
     """
     if device.type == "cpu" or not deterministic:
         yield

@@ -13,7 +13,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 
-from fedsim.core.terminal import print_wrapped, terminal_width, wrap
+from fedsim.core.messages.terminal import print_wrapped, terminal_width, wrap
 
 logger = logging.getLogger("fedsim")
 

@@ -13,7 +13,7 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
-from fedsim.core.introspection import is_fedsim
+from fedsim.core.user_code.introspection import is_fedsim
 
 _WITHOUT_A_CHOICE = {
     "fedsim.aggregation": "StalenessWeight",

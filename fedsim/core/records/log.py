@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.core.arrow import from_numpy, from_values, to_numpy
+from fedsim.core.disk.files import open_plain, write_draft
 from fedsim.core.errors import FedsimError, error_text
-from fedsim.core.files import open_plain, write_draft
 from fedsim.core.process import total_memory
+from fedsim.core.records.arrow import from_numpy, from_values, to_numpy
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedsim.core.name_lists import joined, shortened
+from fedsim.core.messages.name_lists import joined, shortened
 
 
 @pytest.mark.parametrize(

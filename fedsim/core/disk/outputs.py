@@ -8,8 +8,8 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from fedsim.core.disk.files import open_plain, read_text, write, write_draft
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.core.files import open_plain, read_text, write, write_draft
 
 OUTPUT_LIST = ".fedsim-outputs"
 """Name of the file that lists the output of commands such as ``fedsim report`` in a folder: a hash and a name per line,

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedsim.configuration.yaml_files import read_settings
-from fedsim.core.decoding import as_utf8
+from fedsim.core.disk.decoding import as_utf8
 from fedsim.core.errors import ConfigError
 from fedsim.runs.trained.new_inputs import _lines
 

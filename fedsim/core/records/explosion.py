@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
-from fedsim.core.directions import direction
+from fedsim.core.records.directions import direction
 
 SMALL_GROWTH, FINAL_GROWTH, LARGE_GROWTH = 5.0, 10.0, 100.0
 

@@ -1,0 +1,1 @@
+"""What runs write and reports read: the tables, the keys of manifests, and what their values mean."""

@@ -1,0 +1,1 @@
+"""Records the settings of objects, and describes and names them so that runs can store and compare them."""
