@@ -23,7 +23,7 @@ AREAS = {
         "fedsim/sweeps/one_run": "shared_data",
     },
     "provenance": {
-        "fedsim/core": "snapshot",
+        "fedsim/core/user_code": "snapshot",
         "fedsim/runs/provenance": "changes identity ingredients named_files places record stored_files",
         "fedsim/runs/provenance/code": "digest hashes imported_files module_values strategy_files",
         "fedsim/studies/reuse": "run_cache",
@@ -34,10 +34,11 @@ AREAS = {
         "fedsim/runs": "guarantee",
         "fedsim/runs/preparation": "example_privacy noise_level privacy private_plan",
         "fedsim/runs/provenance": "initial_privacy",
-        "fedsim/simulation": "example_account privacy_accounts",
+        "fedsim/simulation/accounts": "example_account privacy_accounts",
     },
     "tasks": {
-        "fedsim/simulation": "lifecycle starting tasks waiting",
+        "fedsim/simulation/state": "live_tasks waiting",
+        "fedsim/simulation/tasks": "lifecycle starting",
     },
     "methods": {
         "fedsim/local_rules": "sam",

@@ -14,7 +14,7 @@ import pandas as pd
 from fedsim.calibration.devices import Calibration
 from fedsim.core.event_queue import NS, nanoseconds
 from fedsim.devices.network import BYTES_PER_MEGABIT
-from fedsim.simulation.shared_link import SharedLink
+from fedsim.devices.shared_link import SharedLink
 
 _DOWNLOAD, _TRAIN, _UPLOAD, _ARRIVE = range(4)
 

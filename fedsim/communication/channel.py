@@ -57,7 +57,7 @@ class Channel:
     all their differences, or the whole model if this is smaller.
 
     **Gossip steps.** Peers send compressed differences from the inexact copies ``h`` that their neighbours have of
-    their vectors, as in CHOCO-SGD. ``fedsim/simulation/gossip.py`` has the formulas.
+    their vectors, as in CHOCO-SGD. ``fedsim/simulation/exchanges/gossip.py`` has the formulas.
 
     Args:
         layout: layout of the model.

@@ -1,7 +1,7 @@
 """What the work of clients costs besides time: the power of their processors and radios.
 
 A client uses ``(train_watts - idle_watts) t_train + beta t_radio + a_down Mbit_down + a_up Mbit_up + wake`` joules.
-Servers and the network between are left out. :mod:`fedsim.simulation.energy` measures the times and bytes.
+Servers and the network between are left out. :mod:`fedsim.simulation.accounts.energy` measures the times and bytes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A task takes ``(startup + steps * overhead + examples * flops / speed[client]) * jitter_factor`` seconds. ``flops`` are
 the floating-point operations of a forward and a backward pass of one example. They are counted before the run starts.
-``examples`` is the task's work in this unit (:mod:`fedsim.simulation.task_flops`), and need not be a whole number.
-On devices whose memory traffic was measured, that work includes the outputs of the model's operations.
+``examples`` is the task's work in this unit (:mod:`fedsim.simulation.tasks.task_flops`), and need not be a whole
+number. On devices whose memory traffic was measured, that work includes the outputs of the model's operations.
 """
 
 from __future__ import annotations

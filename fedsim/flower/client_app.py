@@ -72,8 +72,8 @@ from fedsim.flower.node.client_store import ClientStore, store_for
 from fedsim.flower.node.learner import Learner, has_local_data, learner_for, seconds_per_gradient
 from fedsim.flower.node.node_evaluation import evaluate_model, held_out_counts
 from fedsim.flower.node.step_times import time_terms
-from fedsim.simulation.starting import untrained_payload
-from fedsim.simulation.waiting import has_mirrored_vector, is_mirrored
+from fedsim.simulation.state.waiting import has_mirrored_vector, is_mirrored
+from fedsim.simulation.tasks.starting import untrained_payload
 from fedsim.training import TaskInput
 
 app = ClientApp()

@@ -18,11 +18,11 @@ from fedsim.communication.privacy import Accountant
 from fedsim.core.records.special_cases import LARGER_ROUND
 from fedsim.formats.deployments import upgrade_server_state
 from fedsim.problems.sharing import declared_last
+from fedsim.simulation.accounts.privacy_accounts import exceeds_budget
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.links import Links
-from fedsim.simulation.privacy_accounts import exceeds_budget
-from fedsim.simulation.state import logger
-from fedsim.simulation.tasks import Status
+from fedsim.simulation.exchanges.links import Links
+from fedsim.simulation.state.live_tasks import Status
+from fedsim.simulation.state.run_state import logger
 from fedsim.strategy import ClientTerms, Peers, Strategy
 from fedsim.strategy.synchronous import StartedRound
 

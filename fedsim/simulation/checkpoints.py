@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import to_ns
 from fedsim.core.user_code.introspection import attributes_of
-from fedsim.simulation.accounts import AccountedRun
-from fedsim.simulation.evaluation import Evaluation
-from fedsim.simulation.lifecycle import Lifecycle
-from fedsim.simulation.links import Links
+from fedsim.simulation.accounts.base import AccountedRun
+from fedsim.simulation.checks.strategy_checks import StrategyChecks
+from fedsim.simulation.evaluating.evaluation import Evaluation
+from fedsim.simulation.exchanges.links import Links
 from fedsim.simulation.selection import Selection
-from fedsim.simulation.statistics import RunningStatistics
-from fedsim.simulation.strategy_checks import StrategyChecks
+from fedsim.simulation.state.statistics import RunningStatistics
+from fedsim.simulation.tasks.lifecycle import Lifecycle
 
 if TYPE_CHECKING:
     import pyarrow as pa

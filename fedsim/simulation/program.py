@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from fedsim.problems import Problem
-from fedsim.simulation.stop import Stop
+from fedsim.simulation.state.stop import Stop
 from fedsim.strategy import Strategy
 
 

@@ -25,7 +25,7 @@ from fedsim.core.user_code.introspection import Overridable
 from fedsim.federation import Reply
 from fedsim.local_rules import Pacing
 from fedsim.optimizers.schedules import share_of_rounds
-from fedsim.simulation.state import RunState
+from fedsim.simulation.state.run_state import RunState
 
 Integers = NDArray[np.int64]
 Floats = NDArray[np.float64]

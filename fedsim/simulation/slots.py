@@ -13,9 +13,9 @@ from fedsim.core.event_queue import Phase
 from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.devices.availability import Availability, Bernoulli, Cyclic, LabelCorrelated, Markov, Slotted
 from fedsim.devices.availability.slotted import counts_rounds
-from fedsim.simulation.accounts import Account, AccountedRun
-from fedsim.simulation.lifecycle import Lifecycle
+from fedsim.simulation.accounts.base import Account, AccountedRun
 from fedsim.simulation.program import ServerProgram
+from fedsim.simulation.tasks.lifecycle import Lifecycle
 
 FEW_DRAWS, MANY_ROUNDS_PER_DRAW = 10, 10
 """A run gets a warning if it has at most so many draws, and at least so many rounds for each."""

@@ -133,7 +133,7 @@ def test_a_sum_without_its_terms_cannot_get_other_weights():
 @pytest.mark.parametrize("case", ["plain", "resumed", "large"])
 def test_the_servers_control_variate_stays_the_mean_of_the_sites(tmp_path, monkeypatch, case):
     if case == "large":
-        monkeypatch.setattr("fedsim.simulation.large_models.LARGE_MODEL", 1)
+        monkeypatch.setattr("fedsim.simulation.tasks.large_models.LARGE_MODEL", 1)
     monkeypatch.setenv("FEDSIM_NODE_STATE", str(tmp_path / "state"))
     grid, seen, controls = sites_grid(tmp_path, *settings_of("scaffold"), "rounds=6"), [], {}
     joins_late(grid, 1, 3.5)

@@ -95,7 +95,7 @@ def test_patience_counts_new_models_only(tmp_path: Path, resumed: bool) -> None:
 
 
 def test_patience_alone_ends_a_run_whose_model_never_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.simulation.evaluation._MAXIMUM_UNCHANGED", 5)
+    monkeypatch.setattr("fedsim.simulation.evaluating.evaluation._MAXIMUM_UNCHANGED", 5)
     for rounds, expected in ((None, ("patience", 5)), (9, ("rounds", 9))):
         stop = fedsim.Stop(rounds=rounds, patience=2)
         summary = fedsim.simulate(FedBuff(buffer_size=100), fedsim.Quadratic(), stop=stop, clients=2, cohort=2).summary

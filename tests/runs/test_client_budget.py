@@ -30,7 +30,7 @@ from fedsim.optimizers import AdamW
 from fedsim.runs.preparation import memory
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import KIND, CheckpointError
-from fedsim.simulation import large_models
+from fedsim.simulation.tasks import large_models
 from fedsim.strategies.afa import AfaCd
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedavg import FedAvg

@@ -18,7 +18,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import Interrupted, TaskError
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.lifecycle import Lifecycle
+from fedsim.simulation.tasks.lifecycle import Lifecycle
 from fedsim.strategies.fedavg import FedAvg
 
 PARTS = ("problem", "strategy", "pool", "system", "channel", "current")

@@ -23,7 +23,9 @@ class WithWorkers(InlinePool):
 @pytest.mark.parametrize("kind", [InlinePool, WithWorkers])
 def test_each_second_counts_once_for_the_part_that_took_it(kind, tmp_path, monkeypatch):
     spent = dict.fromkeys(["training", "evaluation", "server", "checkpoints"], 0.0)
-    monkeypatch.setattr("fedsim.simulation.stopwatch.time", SimpleNamespace(perf_counter=lambda: sum(spent.values())))
+    monkeypatch.setattr(
+        "fedsim.simulation.state.stopwatch.time", SimpleNamespace(perf_counter=lambda: sum(spent.values()))
+    )
 
     def slow(cls, method, part, seconds):
         original = getattr(cls, method)

@@ -90,7 +90,7 @@ def test_an_edit_also_applies_with_private_examples(copied):
     ["{}.clamp(-1, 1)", "2 * {}", "{}.norm()", "{}.sum()", "{}[:2]", "fed.model - {}", "torch.stack([{}])", "-{}"],
 )
 def test_an_edit_that_needs_single_updates_names_the_method_to_delete(use, copied, monkeypatch):
-    monkeypatch.setattr("fedsim.simulation.large_models.LARGE_MODEL", 1)
+    monkeypatch.setattr("fedsim.simulation.tasks.large_models.LARGE_MODEL", 1)
     module = copied(
         inspect.getsource(included("fedavg")) + "import torch", 'reply["delta"]', use.format('reply["delta"]')
     )

@@ -22,8 +22,8 @@ from fedsim.devices.availability import Bernoulli
 from fedsim.devices.network import LognormalNetwork
 from fedsim.problems.convex.questions import Questions
 from fedsim.runs.preparation.memory import _kept, _of_clients
-from fedsim.simulation import large_models
-from fedsim.simulation.evaluation import consensus
+from fedsim.simulation.evaluating.evaluation import consensus
+from fedsim.simulation.tasks import large_models
 from fedsim.strategies.dfedavg import DFedAvg
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.strategies.sapo import SAPO

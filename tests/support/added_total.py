@@ -27,8 +27,8 @@ def main() -> None:
     from fedsim.report import make_report
     from fedsim.runs.monitoring.progress import completed_share
     from fedsim.runs.storage.checkpoint import CheckpointSchedule
-    from fedsim.simulation.accounts import Account
-    from fedsim.simulation.opening import ACCOUNTS
+    from fedsim.simulation.accounts.base import Account
+    from fedsim.simulation.accounts.opening import ACCOUNTS
     from fedsim.strategies.dpsgd import DPSGD
     from fedsim.strategies.fedavg import FedAvg
     from fedsim.studies.definition.sections import read_budget

@@ -14,8 +14,8 @@ from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
 from fedsim.runs.choice_names import has_other_class
 from fedsim.runs.preparation.problem import is_private
 from fedsim.runs.preparation.unused import CHANNEL_PARTS
-from fedsim.simulation.combination import Combination
-from fedsim.simulation.compatibility import check
+from fedsim.simulation.checks.combination import Combination
+from fedsim.simulation.checks.compatibility import check
 
 CONSTANTS = {
     "scaling": "set data.scaling=none (for images data.mean and data.std)",

@@ -21,7 +21,7 @@ from fedsim.flower.dropin.stopping import EarlyStopping, StopFunction
 from fedsim.flower.dropin.tasks import AppTasks
 from fedsim.flower.messages import MessageError
 from fedsim.flower.simulated.models import metric_columns
-from fedsim.simulation.state import weakly
+from fedsim.simulation.state.run_state import weakly
 
 logger = logging.getLogger("flwr")  # the user of a Flower app reads this log
 

@@ -25,8 +25,8 @@ from fedsim.core.checks import (
 )
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.problems import Problem, ScheduleOnly
-from fedsim.simulation.combination import Combination
-from fedsim.simulation.compatibility import check
+from fedsim.simulation.checks.combination import Combination
+from fedsim.simulation.checks.compatibility import check
 from fedsim.strategy import Strategy
 
 logger = logging.getLogger("fedsim")

@@ -24,8 +24,8 @@ from fedsim.flower.programs.transfer_times import take_times
 from fedsim.flower.server.failures import Failures
 from fedsim.flower.server.node_pool import InvalidResult
 from fedsim.flower.server.remote_tasks import NOT_YET, place_transfers
-from fedsim.simulation.lifecycle import Lifecycle
-from fedsim.simulation.tasks import LiveTask, Status
+from fedsim.simulation.state.live_tasks import LiveTask, Status
+from fedsim.simulation.tasks.lifecycle import Lifecycle
 from fedsim.strategy import Synchronous
 from fedsim.training import TaskInput, TaskResult
 

@@ -49,7 +49,7 @@ class ClientStore:
     """The client's state, in Flower's records.
 
     The new state of a task is pending until the server has used or discarded the task's update. Later tasks start from
-    it, by the rules of :mod:`fedsim.simulation.waiting`.
+    it, by the rules of :mod:`fedsim.simulation.state.waiting`.
 
     Args:
         records: the attribute ``state`` of the Flower context.

@@ -12,7 +12,7 @@ from fedsim.flower.messages import HELD_OUT, PEER_MODEL, EvaluationRequest, Mess
 from fedsim.flower.node.client_store import ClientStore, store_for
 from fedsim.flower.node.learner import learner_for
 from fedsim.problems import Problem
-from fedsim.simulation.personal_measure import PREFIXES
+from fedsim.simulation.evaluating.personal_measure import PREFIXES
 
 
 def held_out_counts(problem: Problem, client: int) -> ConfigRecord:

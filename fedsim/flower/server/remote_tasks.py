@@ -23,9 +23,9 @@ from fedsim.flower.server.measured_devices import ConnectedClients, MeasuredSpee
 from fedsim.flower.server.node_pool import InvalidResult, NodePool, TaskEnd
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.lifecycle import Lifecycle
-from fedsim.simulation.state import State
-from fedsim.simulation.tasks import LiveTask, Status
+from fedsim.simulation.state.live_tasks import LiveTask, Status
+from fedsim.simulation.state.run_state import State
+from fedsim.simulation.tasks.lifecycle import Lifecycle
 from fedsim.training import TaskInput, TaskResult
 
 NOT_YET = 2**62
@@ -89,7 +89,8 @@ class RemoteRun(Simulation):
 class RemoteTasks(Lifecycle):
     """The tasks of a deployment. A task ends when its node replies or disconnects, or has not replied in time.
 
-    In a simulation, :class:`~fedsim.simulation.lifecycle.Lifecycle` computes the end of a task when the task starts.
+    In a simulation, :class:`~fedsim.simulation.tasks.lifecycle.Lifecycle` computes the end of a task when the task
+    starts.
     """
 
     sim: RemoteRun

@@ -38,8 +38,8 @@ from fedsim.runs.storage.directory import RunDirectory
 from fedsim.runs.storage.giving_up import give_up, write_out
 from fedsim.runs.storage.recorder import Recorder
 from fedsim.runs.trust import foreign_code, sign
+from fedsim.simulation.accounts.privacy_accounts import exceeds_budget
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.privacy_accounts import exceeds_budget
 
 logger = logging.getLogger("fedsim")
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.simulation.links import Links
+from fedsim.simulation.exchanges.links import Links
 
 SERVER_SEES_MODELS = (
     "the server sees every peer's model and computes the gossip steps, because nodes reach only their server; "

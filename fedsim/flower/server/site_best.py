@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.simulation.best import BestModel
+from fedsim.simulation.evaluating.best import BestModel
 
 
 class SiteBest(BestModel):

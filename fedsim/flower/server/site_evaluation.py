@@ -32,9 +32,9 @@ from fedsim.problems.metric_columns import metric_columns
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.site_records import NO_SITE_EVALUATES, named_clients
 from fedsim.runs.storage.client_metrics import client_metrics_of
-from fedsim.simulation.evaluation import Evaluation, Moment
-from fedsim.simulation.personal_measure import PREFIXES, Columns, client_summary, personal_summary
-from fedsim.simulation.state import logger
+from fedsim.simulation.evaluating.evaluation import Evaluation, Moment
+from fedsim.simulation.evaluating.personal_measure import PREFIXES, Columns, client_summary, personal_summary
+from fedsim.simulation.state.run_state import logger
 from fedsim.strategy import Peers, Synchronous
 
 

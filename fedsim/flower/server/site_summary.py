@@ -13,10 +13,10 @@ from fedsim.flower.checks.site_checks import UNCHECKED, received_findings
 from fedsim.flower.server.attendance import Attendance
 from fedsim.flower.server.site_evaluation import SiteEvaluation
 from fedsim.runs.site_records import SITES, SiteRecord
-from fedsim.simulation.accounts import Account, AccountedRun
+from fedsim.simulation.accounts.base import Account, AccountedRun
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.state import logger
-from fedsim.simulation.tasks import LiveTask
+from fedsim.simulation.state.live_tasks import LiveTask
+from fedsim.simulation.state.run_state import logger
 
 
 class SiteSummary(Account):

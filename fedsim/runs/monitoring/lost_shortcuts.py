@@ -8,7 +8,7 @@ from fedsim.client import LocalSGD
 from fedsim.client.overrides import override_of_steps
 from fedsim.client.sgd import has_stateless_sgd
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.large_models import large_bytes, may_sum, override_of_sums
+from fedsim.simulation.tasks.large_models import large_bytes, may_sum, override_of_sums
 from fedsim.strategy import Peers
 from fedsim.strategy.peers import override_in_round
 

@@ -14,9 +14,9 @@ from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, assign, each_model
 from fedsim.problems.flops.counter import FlopCounter
 from fedsim.problems.supervised import Supervised
-from fedsim.simulation.combination import Combination
-from fedsim.simulation.compatibility import check
-from fedsim.simulation.submodels import job_of
+from fedsim.simulation.checks.combination import Combination
+from fedsim.simulation.checks.compatibility import check
+from fedsim.simulation.tasks.submodels import job_of
 from fedsim.strategy import Strategy
 
 

@@ -23,8 +23,8 @@ from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.trainer_copies import problem_of_job
 from fedsim.runs.loading import load
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.submodels import job_of
-from fedsim.simulation.task_flops import Counts, ModelFlops, TaskFlops
+from fedsim.simulation.tasks.submodels import job_of
+from fedsim.simulation.tasks.task_flops import Counts, ModelFlops, TaskFlops
 
 _REMEDY = "give those of a forward and backward pass of one example, such as compute.flops=1e8"
 

@@ -14,7 +14,7 @@ from fedsim.core.tensors.gpu_errors import forget_shown_warnings, needing_memory
 from fedsim.problems.server_examples import ExamplesAtServer
 from fedsim.problems.supervised import Supervised
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.large_models import large_bytes
+from fedsim.simulation.tasks.large_models import large_bytes
 
 
 def note_unused_gpu(sim: Simulation) -> None:

@@ -22,8 +22,8 @@ from fedsim.pool.base import BYTES_AT_ONCE
 from fedsim.runs.disk_space import CHECKPOINTS_ON_DISK, LARGEST_RESERVE
 from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.large_models import large_bytes, sums_on_arrival
 from fedsim.simulation.selection import Selection
+from fedsim.simulation.tasks.large_models import large_bytes, sums_on_arrival
 from fedsim.strategy import Peers, Synchronous
 from fedsim.strategy.base import stated_allowance
 

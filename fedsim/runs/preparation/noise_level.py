@@ -18,7 +18,7 @@ from fedsim.devices.availability import Always
 from fedsim.simulation import Stop
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.selection import Fastest, Selection
-from fedsim.simulation.state import logger
+from fedsim.simulation.state.run_state import logger
 from fedsim.strategy import Strategy, Synchronous
 
 

@@ -31,11 +31,11 @@ from fedsim.runs.provenance.initial_privacy import (
     inherited_by,
     stored_with,
 )
-from fedsim.simulation.bypasses import FURTHER_UPLOADS, GAPS, bypasses_of, require_reason
-from fedsim.simulation.combination import Combination
-from fedsim.simulation.compatibility import check
+from fedsim.simulation.checks.combination import Combination
+from fedsim.simulation.checks.compatibility import check
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.state import logger
+from fedsim.simulation.state.run_state import logger
+from fedsim.simulation.watching.bypasses import FURTHER_UPLOADS, GAPS, bypasses_of, require_reason
 from fedsim.strategy import Synchronous
 
 REMEDIES = {

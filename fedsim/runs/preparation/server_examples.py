@@ -26,7 +26,7 @@ from fedsim.runs.preparation.example_files import read_examples
 from fedsim.runs.provenance.record import source_settings
 from fedsim.runs.trained.stored_parts import build_part
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.state import weakly
+from fedsim.simulation.state.run_state import weakly
 
 
 def prepare_server_examples(sim: Simulation) -> None:

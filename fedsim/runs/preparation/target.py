@@ -6,8 +6,8 @@ from fedsim.core.checks import check_accuracy, check_choice
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.records.directions import assume_direction, direction, has_known_word, how_to_state
 from fedsim.problems import Problem
-from fedsim.simulation.best import validation_metric
-from fedsim.simulation.evaluation import Spacing
+from fedsim.simulation.evaluating.best import validation_metric
+from fedsim.simulation.evaluating.evaluation import Spacing
 
 
 def check_target(problem: Problem, target: float, eval_every: Spacing) -> None:

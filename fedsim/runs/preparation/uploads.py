@@ -20,7 +20,7 @@ from fedsim.core.randomness import Randomness, seeded
 from fedsim.problems import Problem
 from fedsim.problems.architectures import with_architecture
 from fedsim.problems.sharing import Sharing
-from fedsim.simulation.combination import Combination
+from fedsim.simulation.checks.combination import Combination
 from fedsim.simulation.engine import Simulation
 from fedsim.training import TaskInput
 from fedsim.training.backend import trainer_for

@@ -20,7 +20,7 @@ from fedsim.problems.row_groups import class_predictions, constant_answer, jackk
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised, evaluator_of
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.personal_measure import clients_and_models, has_private_parameters, own_models
+from fedsim.simulation.evaluating.personal_measure import clients_and_models, has_private_parameters, own_models
 from fedsim.strategy import Reference
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.core.records.arrow import from_numpy
-from fedsim.simulation.accounts import Account, AccountedRun
-from fedsim.simulation.personal_measure import Columns, with_personal_measure
+from fedsim.simulation.accounts.base import Account, AccountedRun
+from fedsim.simulation.evaluating.personal_measure import Columns, with_personal_measure
 
 if TYPE_CHECKING:
     import pyarrow as pa

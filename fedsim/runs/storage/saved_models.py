@@ -16,8 +16,8 @@ from fedsim.problems.sharing import PRIVATE
 from fedsim.runs.storage.directory import BEST
 from fedsim.runs.trained.model_files import COPIED_BYTES, final_tensors, write_model, write_pretrained
 from fedsim.simulation.engine import Simulation
-from fedsim.simulation.personal_measure import clients_and_models, own_models
-from fedsim.simulation.state import RunState
+from fedsim.simulation.evaluating.personal_measure import clients_and_models, own_models
+from fedsim.simulation.state.run_state import RunState
 
 logger = logging.getLogger("fedsim")
 

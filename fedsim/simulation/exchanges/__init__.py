@@ -1,0 +1,1 @@
+"""What a strategy sends besides tasks: direct messages and gossip steps."""

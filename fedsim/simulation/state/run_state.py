@@ -1,0 +1,300 @@
+"""The state of a run, and the tensors that clients keep between tasks."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from typing_extensions import override
+
+from fedsim.client import LocalSGD
+from fedsim.communication import Channel
+from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.event_queue import NS, EventQueue
+from fedsim.core.randomness import Randomness
+from fedsim.core.records.special_cases import NOT_DETERMINISTIC
+from fedsim.core.tensors.budget import MemoryBudget, OnDemand, loaded, tensor_of
+from fedsim.core.vectors import Layout
+from fedsim.devices import System
+from fedsim.federation import Federation, ServerExamples
+from fedsim.pool import Pool
+from fedsim.problems import Problem
+from fedsim.problems.architectures import architecture_of, architectures_of
+from fedsim.problems.base import details_of
+from fedsim.simulation.state.stop import Stop
+from fedsim.simulation.state.stopwatch import Stopwatch
+from fedsim.simulation.state.waiting import WaitingStates, is_mirrored
+from fedsim.strategy import Strategy
+
+logger = logging.getLogger("fedsim")
+
+LOGGED_WARNINGS = 10
+"""Number of warnings of one topic that are logged. Further warnings of this topic are only counted."""
+
+
+class RunState(Federation):
+    """The state of a run: its strategy, problem, devices and pool, its clock, its model and its counters.
+
+    The classes for tasks, messages and evaluations get this object as ``sim``, and strategies get it as ``fed``.
+    :class:`~fedsim.simulation.engine.Simulation` adds the tasks, messages and evaluations, and the event loop.
+    """
+
+    strategy: Strategy
+    problem: Problem
+    system: System
+    pool: Pool
+    limits: Stop
+    randomness: Randomness
+    queue: EventQueue
+    stopwatch: Stopwatch
+    channel: Channel
+    """Changes models and updates between sender and receiver, by compression, privacy noise and attacks."""
+    current: Tensor
+    """The current model ``[d]``. This tensor is never changed, because running tasks share it: a new model replaces
+    it."""
+    samples_done = 0
+    """Number of training examples processed for all received updates."""
+    loss_sum, loss_count = 0.0, 0
+    """Sum and number of the training losses of the updates that have arrived since the last evaluation."""
+    staleness_sum = 0
+    """Sum of the staleness of all applied updates."""
+    stopped: str | None = None
+    """Why the run ends after this instant; None if the run continues."""
+    warnings: Counter[str]
+    """Number of warnings by kind."""
+    special_cases: set[str]
+    """The :mod:`~fedsim.core.records.special_cases` that the run has met."""
+    picks = 0
+    """Number of calls of :meth:`pick`."""
+    read_round_limit = False
+    """Whether :attr:`round_limit` was read, so that a longer run might have begun in another way."""
+    trains_from: dict[int, int]
+    """Earliest time at which the next task of a client can begin its training (ns), by client. It is the arrival of the
+    last report for clients that were chosen by :meth:`report_losses`."""
+    accepted = 0
+    """Number of updates that the strategy has passed to :meth:`accept`."""
+    examples_at_server: ServerExamples | None = None
+    """:attr:`server_examples`; None if the run has none."""
+    _version = 0
+    _last_measured: tuple[Tensor, Tensor] | None = None
+    """A model, and the same with measured statistics."""
+
+    @property
+    @override
+    def now(self) -> float:
+        return self.queue.now / NS
+
+    @property
+    @override
+    def version(self) -> int:
+        return self._version
+
+    @property
+    @override
+    def round(self) -> int:
+        return self.strategy.rounds(self)
+
+    @property
+    @override
+    def round_limit(self) -> int | None:
+        self.read_round_limit = True
+        return self.limits.rounds
+
+    @property
+    @override
+    def measured_model(self) -> Tensor:
+        return self._measured().clone()
+
+    @property
+    @override
+    def server_examples(self) -> ServerExamples:
+        if (sharing := self.problem.sharing) is not None and sharing.private_names:
+            raise ConfigError(
+                "problem: this strategy computes with whole models at the server; set problem.private=none and "
+                "problem.buffers=average"
+            )
+        return super().server_examples if self.examples_at_server is None else self.examples_at_server
+
+    @property
+    @override
+    def architectures(self) -> Sequence[Tensor | slice]:
+        return [each.shared for each in architectures_of(self.problem)] or super().architectures
+
+    @property
+    @override
+    def architecture_of(self) -> NDArray[np.int64]:
+        return architecture_of(self.problem)
+
+    @property
+    def saved_model(self) -> Tensor:
+        """The published model ``[d]`` as a run saves it; like :attr:`current`, it is never changed."""
+        return self._measured() if self.strategy.measures_statistics else self.current
+
+    def _measured(self) -> Tensor:
+        if not (self.version and self.layout.statistics):
+            return self.current
+        if self._last_measured is None or self._last_measured[0] is not self.current:
+            self._last_measured = self.current, self._measure(self.current)
+        return self._last_measured[1]
+
+    @cached_property
+    def _measure(self) -> Callable[[Tensor], Tensor]:
+        return details_of(self.problem).measuring(self.randomness("examples for statistics"))
+
+    @override
+    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        return self.problem.network(x)
+
+    @abstractmethod
+    def bytes_moved(self) -> tuple[int, int]:
+        """Return the bytes sent down and up so far. Messages between clients count as sent up."""
+
+    def backhaul_bytes(self) -> int:
+        """Return the bytes that have passed between the edge servers and the server so far, in both directions."""
+        return 0
+
+    @abstractmethod
+    def example_losses(self, client: int) -> NDArray[np.float64]:
+        """Return the loss of each of a client's examples, at the model that it would download now, ``[samples]``."""
+
+    @abstractmethod
+    def report_losses(self, clients: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Let clients download the model and report the mean loss of their examples, ``[k]``.
+
+        Only a :class:`~fedsim.simulation.selection.Selection` may call this method, and only while it chooses clients.
+        """
+
+    def states_on_demand(self, name: str) -> Mapping[int, Tensor]:
+        """Return :meth:`client_states` for immediate use, without loading all tensors at once."""
+        return self.client_states(name)
+
+    def warn(self, text: str, kind: str) -> None:
+        """Log a warning, unless ``LOGGED_WARNINGS`` warnings of the topic ``kind`` were logged before."""
+        self.warnings[kind] += 1
+        if self.warnings[kind] <= LOGGED_WARNINGS:
+            logger.warning("%s", text)
+        if self.warnings[kind] == LOGGED_WARNINGS:
+            logger.warning("further warnings about %s are only counted", kind)
+
+    @override
+    def _planned_events(self) -> int:
+        return len(self.queue)
+
+    def note_case(self, case: str) -> None:
+        """Add one of the :attr:`special_cases` of a GPU."""
+        self.special_cases.add(case)
+        if case == NOT_DETERMINISTIC:
+            self.announce(
+                "torch has no deterministic implementation of an operation on the GPU, so the same seed may give other "
+                "results; torch's warning names the operation to replace",
+                "operations that are not deterministic",
+            )
+
+    def announce(self, text: str, kind: str) -> None:
+        """Log a warning and show it on the terminal, unless the run has had a warning of the same kind."""
+        if not self.warnings[kind]:
+            self.warnings[kind] += 1
+            logger.warning("%s", text, extra={"topic": kind})
+
+
+_Run = TypeVar("_Run", bound=RunState)
+
+
+def weakly(sim: _Run) -> _Run:
+    """Return a stand-in for a run that does not keep it alive, for objects that the run holds.
+
+    With a reference cycle, the run's data would stay in memory until Python's next full collection, which is rare.
+    """
+    proxy: _Run = sim if isinstance(sim, weakref.ProxyType) else weakref.proxy(sim)
+    return proxy
+
+
+State = dict[str, Tensor]
+"""The tensors that a client keeps between its tasks, by name."""
+
+
+class ClientStates:
+    """The tensors that clients keep between their tasks, such as the control variates of SCAFFOLD.
+
+    The input of a task contains the state of its client, and the result contains a new state. The new state is stored
+    here if the strategy uses the update, so that workers keep nothing. Until then it is in :attr:`waiting`.
+    Tensors are replaced, and never changed.
+
+    With a :attr:`budget`, stored states, results and the inputs of untrained tasks have
+    :class:`~fedsim.core.tensors.budget.KeptTensor` objects in place of tensors.
+
+    Args:
+        rules: the strategy's local rules by name. All rules share the state of a client.
+        layout: names and shapes of the model's parameters.
+    """
+
+    def __init__(self, rules: Mapping[str, LocalSGD], layout: Layout) -> None:
+        self.rules, self.layout = rules, layout
+        self.stored: dict[int, State] = {}
+        """States by client. Clients without a used update are missing: they have the initial state."""
+        self.waiting = WaitingStates()
+        self.budget: MemoryBudget | None = None
+        """Moves new states to the disk if they do not fit; None keeps all in memory."""
+
+    def of(self, client: int) -> State:
+        """Return the state from which the next task of a client starts: that of its newest waiting update, if any."""
+        return loaded(self.held(client))
+
+    def held(self, client: int) -> State:
+        """Return :meth:`of` without loading its tensors."""
+        return self.waiting.newest(client, self._accepted(client))
+
+    def _accepted(self, client: int) -> State:
+        stored = self.stored.get(client)
+        return self.initial if stored is None else stored
+
+    def store(self, client: int, new: State) -> None:
+        """Replace the tensors in a client's state that ``new`` contains; the other tensors stay."""
+        self.stored[client] = {**self._accepted(client), **new}
+
+    def add_waiting(self, client: int, task: int, new: State) -> None:
+        """Keep the new state of a task whose update arrives now, until the strategy uses or rejects the update."""
+        if new:
+            self.waiting.add(client, task, new, [name for name in new if is_mirrored(name, self.rules.values())])
+
+    def accept(self, client: int, task: int) -> None:
+        """Store the state of a task whose update the strategy uses."""
+        if new := self.waiting.accept(client, task):
+            self.store(client, new)
+
+    def copies(self, name: str) -> dict[int, Tensor]:
+        """Return copies of the tensor ``name`` in all stored states that contain it, by client in ascending order."""
+        return dict(self.on_demand(name))
+
+    def on_demand(self, name: str) -> Mapping[int, Tensor]:
+        """Return :meth:`copies` as a mapping that makes each copy when it is read."""
+        clients = [client for client in sorted(self.stored) if name in self.stored[client]]
+        return OnDemand(clients, lambda client: self.copy(client, name))
+
+    def copy(self, client: int, name: str) -> Tensor:
+        """Return a copy of one tensor in the stored state of a client."""
+        return tensor_of(self._accepted(client)[name]).clone()
+
+    @cached_property
+    def initial(self) -> State:
+        """The state of a client before its first update is used.
+
+        Raises:
+            SimulationError: if ``initial_state`` of a local rule returns anything but a dict of tensors.
+        """
+        initial: State = {}
+        for rule in self.rules.values():
+            state: Any = rule.initial_state(self.layout)
+            if not isinstance(state, Mapping) or not all(isinstance(each, Tensor) for each in state.values()):
+                name = type(rule).__name__
+                raise SimulationError(f"{name}.initial_state() must give a dict of tensors, got {state!r}")
+            initial.update(state)
+        return initial
