@@ -68,8 +68,8 @@ from .problems.classification import Regression as Regression
 from .problems.convex import LeastSquares as LeastSquares
 from .problems.convex import LogisticRegression as LogisticRegression
 from .problems.convex import Quadratic as Quadratic
-from .problems.features import check_features as check_features
 from .problems.step import StepProblem as StepProblem
+from .problems.uses.features import check_features as check_features
 from .runs import Run as Run
 from .runs.monitoring.tracking import Tracker as Tracker
 from .runs.simulate import simulate as simulate

@@ -13,7 +13,7 @@ from fedsim.data.partitions import Iid
 from fedsim.formats.data_of_1 import as_read_by_1
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
-from fedsim.problems.recorded_model import at_image_size
+from fedsim.problems.preparing.recorded_model import at_image_size
 from fedsim.runs.trained.saved_encoding import Saved, saved_of
 from fedsim.runs.trained.stored_parts import build_part, section_of
 from fedsim.runs.trained.trained_model import _seed, is_parity

@@ -31,7 +31,7 @@ from fedsim.pool.transport import STORED_BYTES, Region, new_region, pack, pack_w
 from fedsim.pool.user_modules import ModuleWantedError, pack_module
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of
-from fedsim.problems.copy_checks import fault_of_copies
+from fedsim.problems.checks.copy_checks import fault_of_copies
 from fedsim.problems.gradients.copy_trial import REMEDY, ROUNDING, Trial, difference
 from fedsim.problems.torch_modules.modules import global_hook_state
 from fedsim.training.native import kernel_for

@@ -25,9 +25,9 @@ from fedsim.problems.sharing import UNTRAINED, Sharing, warn_of_untrained
 
 if TYPE_CHECKING:
     from fedsim.problems.evaluating.evaluator import Assistance
-    from fedsim.problems.gradients.chains import Chain
-    from fedsim.problems.gradients.layers import ManualLayer
     from fedsim.problems.gradients.stackable import StackableModule
+    from fedsim.problems.manual_layers.chains import Chain
+    from fedsim.problems.manual_layers.layers import ManualLayer
     from fedsim.problems.narrowing import Narrowing
     from fedsim.problems.scoring.predictors import Choices
     from fedsim.problems.thread_use import ThreadUse

@@ -34,7 +34,7 @@ from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.settings import RANGES
 from fedsim.data.target_kinds import target_kind
 from fedsim.problems.base import Problem
-from fedsim.problems.data_use import DataUse
+from fedsim.problems.examples.data_use import DataUse
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
 """Maximum numbers of clients and examples that are looked up together. With a partition that draws the examples on each

@@ -19,9 +19,9 @@ from torch import Tensor, fx, nn
 
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.vectors import Layout
-from fedsim.problems.gradients.conversion import damages_memory, is_altered, sequence
 from fedsim.problems.gradients.gradients import Gradients
-from fedsim.problems.gradients.layers import (
+from fedsim.problems.manual_layers.conversion import damages_memory, is_altered, sequence
+from fedsim.problems.manual_layers.layers import (
     LinearLayer,
     ManualLayer,
     _Conv2d,
@@ -32,8 +32,8 @@ from fedsim.problems.gradients.layers import (
     is_relu,
     normalises,
 )
-from fedsim.problems.gradients.restricted import UntraceableError
-from fedsim.problems.gradients.tracing import Trace, trace
+from fedsim.problems.manual_layers.restricted import UntraceableError
+from fedsim.problems.manual_layers.tracing import Trace, trace
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 
 _WEIGHTED = (nn.Linear, nn.Conv1d, nn.Conv2d)

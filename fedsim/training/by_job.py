@@ -11,7 +11,7 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.problems import Problem
 from fedsim.problems.architectures import trains_part
-from fedsim.problems.trainer_copies import problem_of_job
+from fedsim.problems.uses.trainer_copies import problem_of_job
 from fedsim.training.interfaces import Trainer
 from fedsim.training.tasks import TaskInput, TaskResult
 

@@ -25,8 +25,8 @@ from fedsim.core.tensors.step_losses import StepLosses, collecting
 from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
-from fedsim.problems.client_loss import TaskLoss
-from fedsim.problems.training_set import device_examples
+from fedsim.problems.examples.training_set import device_examples
+from fedsim.problems.uses.client_loss import TaskLoss
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
@@ -68,7 +68,7 @@ class StackContext(Context):
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
     """:meth:`Problem.example_losses`."""
     features_of: Callable[[Tensor, int, str | None], tuple[Tensor, Tensor]]
-    """:func:`~fedsim.problems.features.features_of` for the problem."""
+    """:func:`~fedsim.problems.uses.features.features_of` for the problem."""
     bound_of: Callable[[Tensor, int], ConvexBound]
     """:meth:`Problem.convex_bound`."""
 

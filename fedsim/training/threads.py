@@ -42,7 +42,7 @@ from fedsim.core.vectors import Layout, same_values
 from fedsim.optimizers import TorchOptimizer
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
-from fedsim.problems.copy_checks import fault_of_copies, trial_of
+from fedsim.problems.checks.copy_checks import fault_of_copies, trial_of
 from fedsim.problems.gradients.copy_trial import difference
 from fedsim.problems.thread_use import thread_use_of
 from fedsim.training.by_job import TrainerByJob

@@ -23,7 +23,7 @@ from fedsim.data.partitions import Iid
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.pool import InlinePool
 from fedsim.problems.pooled import pooled
-from fedsim.problems.trainer_copies import narrow_problem
+from fedsim.problems.uses.trainer_copies import narrow_problem
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput
 from fedsim.training.trainer import GroupTrainer

@@ -9,7 +9,7 @@ import pytest
 from scipy import stats
 
 from fedsim.data.folds import deal
-from fedsim.problems.row_groups import jackknife_parts
+from fedsim.problems.examples.row_groups import jackknife_parts
 from fedsim.report.computed.site_statistics import (
     Difference,
     Gain,

@@ -14,7 +14,7 @@ import fedsim
 from fedsim import LocalSGD
 from fedsim.data.partitions import Iid
 from fedsim.problems.models import Architectures
-from fedsim.problems.server_examples import server_share
+from fedsim.problems.uses.server_examples import server_share
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
 

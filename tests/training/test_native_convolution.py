@@ -12,8 +12,8 @@ from torch import nn
 from fedsim.client import LocalSGD
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
-from fedsim.problems.gradients.conversion import manual_layers
-from fedsim.problems.gradients.layers import GradientWriter, to_channels_last
+from fedsim.problems.manual_layers.conversion import manual_layers
+from fedsim.problems.manual_layers.layers import GradientWriter, to_channels_last
 from fedsim.problems.models import Cnn, LeNet
 from fedsim.training.backend import trainer_for
 from fedsim.training.native import NativeConvolution, instruction_sets

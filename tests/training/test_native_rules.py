@@ -18,7 +18,7 @@ from fedsim.client import Context, LocalSGD, StepTerms
 from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import aligned_stack
 from fedsim.data import Dataset
-from fedsim.problems.gradients.chains import Chain, ChainLayer
+from fedsim.problems.manual_layers.chains import Chain, ChainLayer
 from fedsim.problems.models import Logistic
 from fedsim.training import TaskInput, TaskResult
 from fedsim.training.backend import trainer_for

@@ -17,10 +17,10 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.vectors import Layout
 from fedsim.data.dataset import Dataset
 from fedsim.data.partitions import DisjointSpread, Iid, LabelTable, Partition, Spread
-from fedsim.problems.gradients.chains import chain_layers
-from fedsim.problems.gradients.conversion import manual_layers
+from fedsim.problems.manual_layers.chains import chain_layers
+from fedsim.problems.manual_layers.conversion import manual_layers
 from fedsim.problems.models import Logistic, Mlp
-from fedsim.problems.module_preparation import build_module
+from fedsim.problems.preparing.module_preparation import build_module
 from fedsim.training import EqualBits, TaskInput, TaskResult, Trainer, batches, engines
 from fedsim.training.backend import trainer_for
 from fedsim.training.batches import StackBatches, padded_size

@@ -24,8 +24,8 @@ from fedsim.data.findings import MisfitError
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import DisjointSpread
 from fedsim.flower.checks.site_checks import check_units, may_share, named_misfits, without_values
-from fedsim.problems.client_split import HELD_OUT_PARTS, ClientSplit
-from fedsim.problems.held_out import evaluated_sizes
+from fedsim.problems.examples.client_split import HELD_OUT_PARTS, ClientSplit
+from fedsim.problems.examples.held_out import evaluated_sizes
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.preparation.example_files import read_examples
 

@@ -22,8 +22,8 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import Partition
 from fedsim.problems.base import WEIGHTINGS, Problem, objective_weights
-from fedsim.problems.gradients.chains import Chain, ChainLayer
 from fedsim.problems.labelled import LabelledProblem
+from fedsim.problems.manual_layers.chains import Chain, ChainLayer
 
 MAXIMUM_VALUES = 2**29
 """Maximum number of float64 values in the features of all examples; they take 4 GB."""
@@ -41,7 +41,7 @@ class LinearProblem(Problem):
 
     target_metric = ("distance", "below")
     loss: ClassVar[str]
-    """``squared`` or ``binary``, as in :class:`~fedsim.problems.gradients.chains.Chain`."""
+    """``squared`` or ``binary``, as in :class:`~fedsim.problems.manual_layers.chains.Chain`."""
     l2: float
     features: Tensor
     targets: Tensor

@@ -17,9 +17,9 @@ from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.tensors.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.data.batches import tensors_in
-from fedsim.problems.gradients.conversion import is_altered
-from fedsim.problems.gradients.layers import ManualLayer, Views, _Dropout
 from fedsim.problems.gradients.winograd import LayerShape, is_plain_3x3
+from fedsim.problems.manual_layers.conversion import is_altered
+from fedsim.problems.manual_layers.layers import ManualLayer, Views, _Dropout
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import evaluation_mode
 from fedsim.problems.torch_modules.scripted import is_scripted

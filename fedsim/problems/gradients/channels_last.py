@@ -20,9 +20,9 @@ from typing_extensions import override
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.tensors.thread_generator import without_checkpoints
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.gradients.conversion import damages_memory
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
+from fedsim.problems.manual_layers.conversion import damages_memory
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 from fedsim.problems.torch_modules.scripted import is_scripted

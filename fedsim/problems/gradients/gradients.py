@@ -12,7 +12,7 @@ engine for ``stackable_module()`` on a GPU: modules that draw no random numbers 
 :class:`FlatModule`               all others, by autograd
 ================================= ====================================================================================
 
-A user's class counts as a sequence if :mod:`fedsim.problems.gradients.tracing` finds its layers.
+A user's class counts as a sequence if :mod:`fedsim.problems.manual_layers.tracing` finds its layers.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
 from fedsim.data.batches import moved
 from fedsim.problems.gradients.batch import Objective
-from fedsim.problems.gradients.chains import ChainLayer, chain_layers
-from fedsim.problems.gradients.conversion import manual_layers, sequence
 from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures
-from fedsim.problems.gradients.layers import ManualLayer, ManualSequential, _LogSoftmax, normalises
-from fedsim.problems.gradients.restricted import UntraceableError
-from fedsim.problems.gradients.tracing import Trace, trace
+from fedsim.problems.manual_layers.chains import ChainLayer, chain_layers
+from fedsim.problems.manual_layers.conversion import manual_layers, sequence
+from fedsim.problems.manual_layers.layers import ManualLayer, ManualSequential, _LogSoftmax, normalises
+from fedsim.problems.manual_layers.restricted import UntraceableError
+from fedsim.problems.manual_layers.tracing import Trace, trace
 from fedsim.problems.scoring.measures import MeasureFunction
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
 

@@ -2,10 +2,10 @@
 
 The setting ``targets`` is a key of ``OUTPUT_KINDS``. How the labels are read is in :mod:`fedsim.data.target_kinds`.
 
-A new kind is one class in each table, under the same name; ``tests/problems/test_target_kinds.py`` adds soft labels.
-Here it derives from :class:`OutputKind`, and from ``Choices`` if attacks on labels apply; there from ``Values``, or
-from ``TargetKind`` for numbers of classes. Its losses and metrics are ``Measure`` objects that name the kind. A new
-metric's direction goes into ``core/records/directions.py``, and what ``fit`` derives into ``LabelFit`` and
+A new kind is one class in each table, under the same name; ``tests/problems/scoring/test_target_kinds.py`` adds soft
+labels. Here it derives from :class:`OutputKind`, and from ``Choices`` if attacks on labels apply; there from
+``Values``, or from ``TargetKind`` for numbers of classes. Its losses and metrics are ``Measure`` objects that name the
+kind. A new metric's direction goes into ``core/records/directions.py``, and what ``fit`` derives into ``LabelFit`` and
 ``Encoding``.
 """
 

@@ -20,7 +20,7 @@ from fedsim.problems.architectures import architectures_of, trains_part, with_ar
 from fedsim.problems.flops.counter import FlopCounter, OutputCounter, PassFlops
 from fedsim.problems.flops.lengths import Lengths
 from fedsim.problems.supervised import Supervised, gradients_of
-from fedsim.problems.trainer_copies import problem_of_job
+from fedsim.problems.uses.trainer_copies import problem_of_job
 from fedsim.runs.loading import load
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.tasks.submodels import job_of

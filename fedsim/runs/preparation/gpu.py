@@ -11,8 +11,8 @@ import torch
 from fedsim.core.errors import warn_once
 from fedsim.core.records.special_cases import NOT_DETERMINISTIC
 from fedsim.core.tensors.gpu_errors import forget_shown_warnings, needing_memory, on_alert
-from fedsim.problems.server_examples import ExamplesAtServer
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.uses.server_examples import ExamplesAtServer
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.tasks.large_models import large_bytes
 

@@ -15,10 +15,10 @@ from fedsim.data.fitting import Fit
 from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model
-from fedsim.problems.held_out import GivenSplit, split_seed
-from fedsim.problems.optimized_copies import try_optimizer
-from fedsim.problems.run_needs import Arithmetic, RunNeeds, take_needs
+from fedsim.problems.examples.held_out import GivenSplit, split_seed
 from fedsim.problems.supervised import Supervised, gradients_of
+from fedsim.problems.uses.optimized_copies import try_optimizer
+from fedsim.problems.uses.run_needs import Arithmetic, RunNeeds, take_needs
 from fedsim.runs.limits import load_continuable
 from fedsim.runs.preparation.convolutions import offer_convolutions
 from fedsim.runs.provenance.initial_tests import split_to_keep

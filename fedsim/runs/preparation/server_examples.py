@@ -18,10 +18,10 @@ from fedsim.data.summary import UNLABELLED
 from fedsim.data.tables.folders import find_files
 from fedsim.problems.architectures import each_model
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
+from fedsim.problems.examples.training_set import examples_of
 from fedsim.problems.flops.counter import FlopCounter, PassFlops
-from fedsim.problems.server_examples import Charge, ExamplesAtServer, server_share, server_source
 from fedsim.problems.supervised import Supervised, evaluator_of
-from fedsim.problems.training_set import examples_of
+from fedsim.problems.uses.server_examples import Charge, ExamplesAtServer, server_share, server_source
 from fedsim.runs.preparation.example_files import read_examples
 from fedsim.runs.provenance.record import source_settings
 from fedsim.runs.trained.stored_parts import build_part

@@ -13,7 +13,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.records.release_keys import DRAWN_NUMBERS, UNSOUND
 from fedsim.core.settings.arguments import settings_of
 from fedsim.data.tables.settings import as_list
-from fedsim.problems.held_out import BY_EXAMPLE, SPLIT_SEED, GivenSplit
+from fedsim.problems.examples.held_out import BY_EXAMPLE, SPLIT_SEED, GivenSplit
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.loading import load
 from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites

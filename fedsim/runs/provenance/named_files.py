@@ -16,7 +16,7 @@ from fedsim.core.settings.config_hash import values_sha256
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import Partition, PartitionFile
 from fedsim.devices import Availability, Compute, Network
-from fedsim.problems.server_examples import server_source
+from fedsim.problems.uses.server_examples import server_source
 from fedsim.runs.settings import find_setting
 from fedsim.topology import Topology
 

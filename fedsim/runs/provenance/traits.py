@@ -15,7 +15,7 @@ from fedsim.core.records.release_keys import EXACT_SUMS
 from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
-from fedsim.problems.held_out import split_entries
+from fedsim.problems.examples.held_out import split_entries
 from fedsim.runs.parts import PARTS, find
 from fedsim.runs.provenance.initial_privacy import as_identity
 from fedsim.runs.provenance.loaded_data import EXAMPLES

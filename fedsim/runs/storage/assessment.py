@@ -14,9 +14,15 @@ from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING, listed
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, with_architecture
+from fedsim.problems.examples.row_groups import (
+    class_predictions,
+    constant_answer,
+    jackknife,
+    jackknife_parts,
+    measure_rows,
+)
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.metric_columns import metric_columns
-from fedsim.problems.row_groups import class_predictions, constant_answer, jackknife, jackknife_parts, measure_rows
+from fedsim.problems.scoring.metric_columns import metric_columns
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised, evaluator_of
 from fedsim.simulation.engine import Simulation

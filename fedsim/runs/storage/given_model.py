@@ -13,7 +13,7 @@ from fedsim.pool.base import Pool
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.architectures import each_model
 from fedsim.problems.base import Problem, details_of
-from fedsim.problems.copy_checks import small_batch
+from fedsim.problems.checks.copy_checks import small_batch
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_with
 from fedsim.problems.torch_modules.references import reachable

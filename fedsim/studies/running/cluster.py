@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedsim.core.errors import ConfigError, PoolLostError
-from fedsim.problems.data_use import opening_lines
+from fedsim.problems.examples.data_use import opening_lines
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.planning.plan import PlannedRun

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.problems.gradients.layers import GradientWriter, PooledConvolution, Views, to_channels_last
+from fedsim.problems.manual_layers.layers import GradientWriter, PooledConvolution, Views, to_channels_last
 from fedsim.training.native.loading import compiled, instruction_sets
 
 REGISTER = 8

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from fedsim.client import Correction, StepTerms
 from fedsim.core.tensors import step_losses
-from fedsim.problems.gradients.chains import Chain
+from fedsim.problems.manual_layers.chains import Chain
 from fedsim.training.batches import Batch, Block
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine
 from fedsim.training.native.loading import compiled, instruction_sets, is_faster_than_torch

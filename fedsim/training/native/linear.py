@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.problems.gradients.layers import GradientWriter, LinearLayer, Views
+from fedsim.problems.manual_layers.layers import GradientWriter, LinearLayer, Views
 from fedsim.training.native.loading import compiled, instruction_sets, is_faster_than_torch
 
 LANES, ITEM_BYTES = 16, 4

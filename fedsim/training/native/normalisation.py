@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.problems.gradients.layers import (
+from fedsim.problems.manual_layers.layers import (
     FusedLayers,
     GradientWriter,
     ManualLayer,

@@ -1,0 +1,58 @@
+"""Rejects settings that were assigned to a supervised problem after its constructor has used them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fedsim.core.errors import ConfigError, warn_once
+from fedsim.core.settings.arguments import has_own_constructor
+from fedsim.core.user_code.introspection import is_fedsim
+from fedsim.problems.scoring.metric_columns import first_target
+
+_OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")
+_OTHERS = ("metrics", "targets", "monitor", "server_examples", "output", "channels_last", "evaluate_train")
+_OF_PERSONAL_MODELS = ("private", "buffers")
+
+
+def constructor_settings(problem: Any) -> dict[str, Any]:
+    """Return the present values of the settings that the constructor applies."""
+    values = {name: vars(problem).get(name) for name in (*_OF_THE_LOSS, *_OTHERS, *_OF_PERSONAL_MODELS, "better")}
+    values |= {name: each.copy() for name, each in values.items() if isinstance(each, (list, dict))}
+    return {name: None if each is False else each for name, each in values.items()}
+
+
+def check_assignments(problem: Any, has_own_loss: bool) -> None:
+    """Reject assignments without effect. With ``has_own_loss``, a subclass may read the settings of the loss."""
+    if not (used := problem._settings_at_construction):
+        return
+    if names := {name for name, now in constructor_settings(problem).items() if _differs(now, used[name])}:
+        names -= _in_effect(problem, has_own_loss)
+    shares = {"test": problem.client_test, "validation": problem.client_validation}
+    unheld = {f"client_{part}" for part, share in shares.items() if share and part not in problem.client_parts}
+    for name in sorted(names | unheld):
+        line = f"problem.{name}: was assigned, but only the constructor applies it; make a new problem with {name}=..."
+        would_leak = name in unheld and not problem.client_parts  # clients would train on their held-out examples
+        if would_leak or not has_own_constructor(type(problem)):  # which may use the name for something else
+            raise ConfigError(line)
+        warn_once(line)
+
+
+def _in_effect(problem: Any, has_own_loss: bool) -> set[str]:
+    """Return the settings that the preparation of this problem reads again, or has assigned itself."""
+    names: set[str] = set()
+    if not is_fedsim(type(problem).__module__):  # a subclass may have these names for something else
+        names.update(_OTHERS)
+    elif problem._takes_items or not (problem.metrics or problem._metrics):
+        names.update(("metrics", "targets"))
+    if has_own_loss or problem.loss in ("model", "discrete_hazard") or isinstance(problem.class_weights, str):
+        names.update(_OF_THE_LOSS)
+    is_personal = problem.private != "none" or problem.buffers == "local"
+    if is_personal == problem._has_personal_models or (problem.client_test and not problem.validation):
+        names.update(_OF_PERSONAL_MODELS)
+    if problem._derived_target is None or problem.target_metric == first_target(problem):
+        names.add("better")
+    return names
+
+
+def _differs(one: Any, other: Any) -> bool:
+    return one is not other and (hasattr(one, "shape") or hasattr(other, "shape") or one != other)

@@ -1,0 +1,1 @@
+"""The steps that prepare the model of a supervised problem for a run."""

@@ -1,0 +1,1 @@
+"""What runs, trainers and methods need of a supervised problem beyond the interface ``Problem``."""
