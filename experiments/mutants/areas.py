@@ -18,7 +18,8 @@ AREAS = {
         "fedsim/report/wording": "verdict",
     },
     "shared data": {
-        "fedsim/data": "folds hashing holding_out",
+        "fedsim/data": "hashing",
+        "fedsim/data/splitting": "folds holding_out",
         "fedsim/studies/planning": "splits",
         "fedsim/sweeps/one_run": "shared_data",
     },

@@ -13,8 +13,8 @@ from fedsim.core.messages.repeats import shown_by
 from fedsim.core.messages.terminal import print_wrapped
 from fedsim.data.findings import Findings
 from fedsim.data.summary import WARNING, counted
-from fedsim.data.tables.conversion import ColumnsError
-from fedsim.data.tables.lacking import LackingError
+from fedsim.data.tables.converting.conversion import ColumnsError
+from fedsim.data.tables.converting.lacking import LackingError
 from fedsim.data.tables.settings import as_list
 from fedsim.problems import LabelledProblem
 

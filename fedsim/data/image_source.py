@@ -7,9 +7,9 @@ from typing import Any
 import torch
 
 from fedsim.core.settings.arguments import Recorded
-from fedsim.data.augmentation import check_augment
+from fedsim.data.batching.augmentation import check_augment
 from fedsim.data.dataset import SCALED, Dataset
-from fedsim.data.scaling import Bytes, channel_moments, check_moments, given_moments, standardised
+from fedsim.data.preprocessing.scaling import Bytes, channel_moments, check_moments, given_moments, standardised
 
 
 class ImageSource(Recorded):

@@ -27,7 +27,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.dataset import Dataset
 from fedsim.data.files import unreadable
 from fedsim.data.image_source import ImageSource
-from fedsim.data.scaling import Bytes, standardise_pixels
+from fedsim.data.preprocessing.scaling import Bytes, standardise_pixels
 
 EMBEDDED_MEAN = 0.2869149360
 EMBEDDED_STD = 0.3537792666

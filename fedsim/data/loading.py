@@ -17,14 +17,14 @@ from typing import Any
 from torch.utils.data import StackDataset
 
 from fedsim.core.errors import ConfigError
+from fedsim.data.batching.examples import is_indexable
+from fedsim.data.batching.items import Items
+from fedsim.data.batching.user_sets import NoTensorError, inputs_and_labels, is_array
 from fedsim.data.dataset import FROM_FRAMES, Dataset, Source
-from fedsim.data.encoding import Encoding
-from fedsim.data.examples import is_indexable
-from fedsim.data.fitting import FIT, fitting
 from fedsim.data.hashing import content_sha256
-from fedsim.data.items import Items
-from fedsim.data.target_kinds import target_kind
-from fedsim.data.user_sets import NoTensorError, inputs_and_labels, is_array
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.fitting import FIT, fitting
+from fedsim.data.preprocessing.target_kinds import target_kind
 
 ARRAYS = ("x_train", "y_train", "x_test", "y_test")
 """Names of users' arrays, in npz files and elsewhere. A :class:`Dataset` has converted tensors, with the names

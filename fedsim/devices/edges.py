@@ -193,7 +193,7 @@ def _read(
 
 def _read_rows(where: str, text: str, kind: str | None, directed: bool) -> tuple[Any, list[tuple[int, str, str]]]:
     """As :func:`_read`, for a text whose rows are neighbours, a matrix or edges, which are tried in this order."""
-    from fedsim.data.tables.layout import extent
+    from fedsim.data.tables.reading.layout import extent
     from fedsim.devices import graph_files
 
     lines, count = _cells_of(where, _without_percent_comments(text.splitlines())), None
@@ -267,7 +267,7 @@ def _counts_rows(rows: list[list[str]]) -> bool:
 
 def _read_text(where: str, path: Path) -> str | None:
     """Return the text of a file; None for an npy file."""
-    from fedsim.data.tables.charsets import read_utf8
+    from fedsim.data.tables.reading.charsets import read_utf8
     from fedsim.devices.graph_files import check_document_size
 
     if not path.is_file():

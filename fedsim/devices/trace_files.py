@@ -158,7 +158,7 @@ def read_edges(path: str) -> NDArray[Any] | None:
     """
     import pandas as pd
 
-    from fedsim.data.tables.reading import read_file
+    from fedsim.data.tables.reading.one_file import read_file
 
     table = _find_tables(path)[0]
     parts = _parts(table)
@@ -174,7 +174,7 @@ def read_edges(path: str) -> NDArray[Any] | None:
 
 def read_measured_rule(path: str) -> str | None:
     """Return the name of the local rule whose steps a calibration's table has; None for other tables."""
-    from fedsim.data.tables.reading import read_file
+    from fedsim.data.tables.reading.one_file import read_file
 
     file = _find_tables(path)[0]
     if file.suffix == ".parquet":

@@ -51,7 +51,7 @@ def read_written_tables(
     import pyarrow as pa
 
     from fedsim.data.tables.oddities import check_rows
-    from fedsim.data.tables.reading import read_file
+    from fedsim.data.tables.reading.one_file import read_file
 
     devices = read_file(paths[0], verbatim=["device"], where=places[0], expected=optional)
     check_rows(devices)

@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from typing_extensions import override
 
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
 from fedsim.data.files import ImageFolder, Leaf, NpzFile, TableFile, read_images
 from fedsim.data.files.image_files import ImageFiles
 from fedsim.data.files.npz import _check_complete, opened_arrays, read_arrays
 from fedsim.data.loading import ARRAYS, as_source, load_and_hash
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.tables.settings import ColumnRoles
 from fedsim.formats.frames_of_1 import earlier_arguments
 from fedsim.formats.images_of_1 import released_images

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
-from fedsim.data.arrays import as_array
-from fedsim.data.tables.features import MAXIMUM_CATEGORIES, Feature
-from fedsim.data.tables.inputs import TableInputs
+from fedsim.data.preprocessing.arrays import as_array
+from fedsim.data.tables.converting.features import MAXIMUM_CATEGORIES, Feature
+from fedsim.data.tables.converting.inputs import TableInputs
+from fedsim.data.tables.converting.targets import label_columns
 from fedsim.data.tables.settings import ColumnRoles, as_list
 from fedsim.data.tables.table import Table
-from fedsim.data.tables.targets import label_columns
 
 
 def earlier_arguments(

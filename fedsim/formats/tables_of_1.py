@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.data.tables.folders import PREFERRED
+from fedsim.data.tables.reading.folders import PREFERRED
 from fedsim.data.tables.settings import MISSING
 
 

@@ -15,24 +15,24 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.core.spellings import in_order
 from fedsim.core.user_code.introspection import is_fedsim
+from fedsim.data.batching.items import Items
+from fedsim.data.checking.overview import overview
 from fedsim.data.dataset import Dataset, examples_sha256
-from fedsim.data.encoding import IN_ORDER, Encoding
 from fedsim.data.files import Femnist, ImageFolder, Leaf, NpzFile, TableFile
 from fedsim.data.findings import Findings
-from fedsim.data.folds import Tested
-from fedsim.data.given import FORMS
 from fedsim.data.hashing import content_sha256
-from fedsim.data.holding_out import Ties
 from fedsim.data.images import Embedded
-from fedsim.data.items import Items
 from fedsim.data.loading import as_source, load_for_run
-from fedsim.data.overview import overview
 from fedsim.data.partitions import Dirichlet, DisjointSpread, FlwrDatasets, Iid, LabelTable, Natural, Partition, Spread
 from fedsim.data.partitions.file import PartitionFile
+from fedsim.data.preprocessing.encoding import IN_ORDER, Encoding
+from fedsim.data.preprocessing.given import FORMS
+from fedsim.data.preprocessing.target_kinds import target_kind
 from fedsim.data.sites import Sites
+from fedsim.data.splitting.folds import Tested
+from fedsim.data.splitting.holding_out import Ties
 from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.settings import RANGES
-from fedsim.data.target_kinds import target_kind
 from fedsim.problems.base import Problem
 from fedsim.problems.examples.data_use import DataUse
 
@@ -169,7 +169,7 @@ class LabelledProblem(Problem):
 
     def _check(self, data: Dataset, is_users: bool) -> list[str]:
         """Check the data, and log and return the warnings. fedsim's own data sets are known to be sound."""
-        from fedsim.data.checks import check_data  # late, because pandas takes half a second
+        from fedsim.data.checking.checks import check_data  # late, because pandas takes half a second
 
         is_weighted = getattr(self, "class_weights", None) is not None
         found = check_data(data, self._sites, "test" in self.client_parts, is_weighted) if is_users else Findings()

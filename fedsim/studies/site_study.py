@@ -18,7 +18,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.loading import load_and_hash
 from fedsim.data.sites import Sites
-from fedsim.data.tables.folders import find_files
+from fedsim.data.tables.reading.folders import find_files
 from fedsim.problems.supervised import Supervised
 from fedsim.studies.definition.study import Study
 from fedsim.studies.definition.trust import WaryComposer

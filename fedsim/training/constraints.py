@@ -13,7 +13,7 @@ from torch import Tensor
 from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import same_values
-from fedsim.data.batches import map_tensors
+from fedsim.data.batching.batches import map_tensors
 from fedsim.problems import Problem
 from fedsim.problems.evaluating.evaluator import has_only_known_layers
 from fedsim.problems.examples.training_set import client_batch

@@ -21,7 +21,7 @@ READERS = {
     "compute=trace": "devices/traces devices/trace_files devices/written_traces runs/preparation/devices",
     "data=leaf": "data/files/leaf",
     "data=image_folder": "data/files/image_folder data/files/image_files data/files/image_paths",
-    "data=npz": "data/files/npz data/labels",
+    "data=npz": "data/files/npz data/preprocessing/labels",
 }
 SETTING = re.compile(r"(?<=[ (])[a-z][\w.]*=\w+")
 

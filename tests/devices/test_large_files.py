@@ -40,7 +40,7 @@ def test_a_large_graph_is_rejected_by_its_beginning_unless_it_lists_edges(beginn
     path = tmp_path / "graph"
     path.write_text("".join(f"{peer},{peer + 1}\n" for peer in range(99)), charset)
     EdgeFile(str(path)).check(100)
-    monkeypatch.setattr("fedsim.data.tables.charsets.read_utf8", never)
+    monkeypatch.setattr("fedsim.data.tables.reading.charsets.read_utf8", never)
     path.write_text(beginning + " " * 400, charset)
     with pytest.raises(ConfigError, match="the limit is"):
         EdgeFile(str(path))

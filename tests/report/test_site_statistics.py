@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fedsim.data.folds import deal
+from fedsim.data.splitting.folds import deal
 from fedsim.problems.examples.row_groups import jackknife_parts
 from fedsim.report.computed.site_statistics import (
     Difference,

@@ -14,8 +14,8 @@ import fedsim
 from fedsim import Dataset
 from fedsim.core.randomness import Randomness
 from fedsim.data.files import TableFile
-from fedsim.data.fitting import Fit, fitting
 from fedsim.data.partitions import Iid
+from fedsim.data.preprocessing.fitting import Fit, fitting
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 

@@ -25,10 +25,10 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.core.errors import ConfigError
 from fedsim.data import Dataset, Iid, NpzFile
-from fedsim.data.arrays import fixed_split
 from fedsim.data.packaged import BreastCancer
 from fedsim.data.packaged.reading import read_csv
 from fedsim.data.partitions import Natural
+from fedsim.data.preprocessing.arrays import fixed_split
 from fedsim.problems.models import Logistic
 from fedsim.strategies.fedavg import FedAvg
 

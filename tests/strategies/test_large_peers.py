@@ -165,7 +165,7 @@ def test_the_estimate_counts_the_vectors_that_peers_have(
     method: Any, compression: Any, overwrites: bool, enlarge: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enlarge()
-    for module in ("topology", "simulation.gossip"):
+    for module in ("topology", "simulation.exchanges.gossip"):
         monkeypatch.setattr(f"fedsim.{module}.rounds_all_columns_alike", lambda *_: overwrites)
     estimates = []
     with PeakBytes() as memory:

@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 
 from fedsim.core.disk.files import open_plain
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.arrays import item_type
 from fedsim.data.files.reading import unreadable
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.limits import check_fits
+from fedsim.data.preprocessing.arrays import item_type
 from fedsim.data.summary import counted, listed
 
 

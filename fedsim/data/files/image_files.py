@@ -16,7 +16,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.files.pixels import Decoded, DecodingStep, decode, read_header
 from fedsim.data.files.reading import unreadable
 from fedsim.data.limits import check_fits
-from fedsim.data.scaling import Moments, moments_of_counts
+from fedsim.data.preprocessing.scaling import Moments, moments_of_counts
 
 
 class ImageFiles:

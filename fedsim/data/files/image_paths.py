@@ -16,7 +16,7 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.files.pixels import is_image
 from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.summary import listed
-from fedsim.data.tables.charsets import read_utf8
+from fedsim.data.tables.reading.charsets import read_utf8
 
 IMAGE_SUFFIXES = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
 """Files with these ends must be images. Other files are images if Pillow identifies their content."""

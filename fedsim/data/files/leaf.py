@@ -17,18 +17,18 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_optional_int, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.assignment import assign_test
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import SCALINGS, Encoding
 from fedsim.data.files.image_folder import check_size, read_images
 from fedsim.data.files.image_paths import IMAGE_SUFFIXES
 from fedsim.data.files.reading import unreadable
-from fedsim.data.fitting import FIT
 from fedsim.data.image_source import ImageSource
 from fedsim.data.limits import check_fits
-from fedsim.data.scaling import channel_moments, given_moments
+from fedsim.data.preprocessing.encoding import SCALINGS, Encoding
+from fedsim.data.preprocessing.fitting import FIT
+from fedsim.data.preprocessing.scaling import channel_moments, given_moments
+from fedsim.data.splitting.assignment import assign_test
 from fedsim.data.summary import WARNING, counted, listed, shown
-from fedsim.data.tables.charsets import read_utf8
+from fedsim.data.tables.reading.charsets import read_utf8
 
 
 class Leaf(ImageSource):

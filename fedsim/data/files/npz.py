@@ -15,9 +15,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice, check_path, without_omegaconf
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.assignment import known_test_clients
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import SCALINGS, Encoding
 from fedsim.data.files.client_folder import ClientFolder
 from fedsim.data.files.pickled_arrays import pickled_arrays
 from fedsim.data.files.reading import unreadable
@@ -25,6 +23,8 @@ from fedsim.data.files.splits import SPLITS, UNUSED_VALIDATION
 from fedsim.data.image_source import ImageSource
 from fedsim.data.limits import check_fits
 from fedsim.data.loading import ARRAYS
+from fedsim.data.preprocessing.encoding import SCALINGS, Encoding
+from fedsim.data.splitting.assignment import known_test_clients
 from fedsim.data.summary import listed
 
 ROLES = {

@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 
 from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import error_text
-from fedsim.data.arrays import as_array
 from fedsim.data.files.reading import unreadable
 from fedsim.data.limits import check_fits
+from fedsim.data.preprocessing.arrays import as_array
 
 
 class PickledArrays(dict[str, NDArray[Any]]):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
 from fedsim.data.image_source import ImageSource
 from fedsim.data.packaged.reading import read_csv
-from fedsim.data.scaling import Bytes, channel_moments, given_moments, standardised
+from fedsim.data.preprocessing.arrays import fixed_split
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.scaling import Bytes, channel_moments, given_moments, standardised
 
 
 class Digits(ImageSource):

@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_choice
 from fedsim.core.settings.arguments import Recorded
-from fedsim.data.arrays import fixed_split
 from fedsim.data.dataset import SCALED, Dataset
-from fedsim.data.encoding import Encoding
-from fedsim.data.labels import client_texts
 from fedsim.data.packaged.reading import Features, read_bytes, read_csv, read_frame
+from fedsim.data.preprocessing.arrays import fixed_split
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.labels import client_texts
 
 
 class BreastCancer(Recorded):

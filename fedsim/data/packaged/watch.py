@@ -15,8 +15,8 @@ from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import Randomness
 from fedsim.core.settings.arguments import Recorded
 from fedsim.data.dataset import SCALED, Dataset
-from fedsim.data.encoding import Encoding
 from fedsim.data.packaged.reading import Features, package_path, unexpected_file
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.public import how_to_get
 
 EXERCISES, PERSONS = 7, 10

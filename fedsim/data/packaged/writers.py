@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
 from fedsim.data.image_source import ImageSource
 from fedsim.data.packaged.digits import read_mnist5k
-from fedsim.data.scaling import Bytes, channel_moments, given_moments, standardised
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.scaling import Bytes, channel_moments, given_moments, standardised
 
 
 class Writers(ImageSource):

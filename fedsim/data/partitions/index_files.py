@@ -17,10 +17,10 @@ import numpy as np
 from fedsim.core.disk.safe_pickle import unpickled
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.spellings import warn_of_similar_names
-from fedsim.data.assignment import Indices, _indices
 from fedsim.data.limits import check_bytes, check_fits
+from fedsim.data.splitting.assignment import Indices, _indices
 from fedsim.data.summary import listed, shown
-from fedsim.data.tables.charsets import read_utf8
+from fedsim.data.tables.reading.charsets import read_utf8
 
 MOST_BYTES, MOST_CLIENTS, MOST_INDICES = 64 * 10**6, 10**5, 10**7
 

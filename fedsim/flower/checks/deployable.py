@@ -8,7 +8,7 @@ from typing import Any
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.choices import default_settings
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.items import Items
+from fedsim.data.batching.items import Items
 from fedsim.devices import Energy
 from fedsim.flower.messages import DeploymentSettings, MessageError, check_dtype
 from fedsim.runs.choice_names import has_other_class

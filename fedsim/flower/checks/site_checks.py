@@ -15,8 +15,8 @@ from flwr.app import ConfigRecord, RecordDict
 from fedsim.core.checks import check_bool, plain_name
 from fedsim.core.errors import CodeError, ConfigError
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
 from fedsim.data.findings import MISFITS, Misfit
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.summary import listed
 from fedsim.data.tables.settings import as_list
 from fedsim.flower.messages import MessageError

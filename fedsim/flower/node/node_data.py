@@ -16,13 +16,13 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.configuration.constructors import build
-from fedsim.data.batches import Inputs
+from fedsim.data.batching.batches import Inputs
+from fedsim.data.batching.examples import Examples, hashable
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
-from fedsim.data.examples import Examples, hashable
 from fedsim.data.findings import MisfitError
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import DisjointSpread
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.flower.checks.site_checks import check_units, may_share, named_misfits, without_values
 from fedsim.problems.examples.client_split import HELD_OUT_PARTS, ClientSplit
 from fedsim.problems.examples.held_out import evaluated_sizes

@@ -28,10 +28,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fedsim.core.errors import warn_once
 from fedsim.core.randomness import seeded
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
-from fedsim.data.given import FLOATS, FORMS, AsGiven
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.given import FLOATS, FORMS, AsGiven
 from fedsim.data.summary import listed
 from fedsim.problems.gradients.copy_trial import restoring
 from fedsim.problems.scoring.given_form import GivenForm

@@ -13,7 +13,7 @@ from torch.nn.parameter import is_lazy
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import seeded
-from fedsim.data.examples import Examples
+from fedsim.data.batching.examples import Examples
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import has_own_code, move_weights, restoring
 from fedsim.problems.torch_modules.frozen import frozen_parameters, renormalised

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.core.randomness import seeded
-from fedsim.data.batches import Inputs, tensors_in
-from fedsim.data.examples import Examples
+from fedsim.data.batching.batches import Inputs, tensors_in
+from fedsim.data.batching.examples import Examples
 from fedsim.problems.pretrained.huggingface_inputs import Tokenize
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.heap import release_after

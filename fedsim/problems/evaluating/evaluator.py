@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.tensors.gpu import DEFAULT_FLAGS, GpuFlags
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.gradients.winograd import LayerShape, is_plain_3x3
 from fedsim.problems.manual_layers.conversion import is_altered
 from fedsim.problems.manual_layers.layers import ManualLayer, Views, _Dropout

@@ -11,8 +11,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.tensors.device_copies import mirrored
-from fedsim.data.batches import map_tensors, moved
-from fedsim.data.examples import Examples
+from fedsim.data.batching.batches import map_tensors, moved
+from fedsim.data.batching.examples import Examples
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, batch_rows, read_batches
 
 Pair = tuple[Any, Tensor]

@@ -15,8 +15,8 @@ from typing_extensions import override
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.batches import map_tensors, plain
-from fedsim.data.labels import IGNORED
+from fedsim.data.batching.batches import map_tensors, plain
+from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.evaluating.evaluation_batches import ChosenSize
 from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import ChooseForm, Evaluator, Forwards, TriedMetrics

@@ -10,9 +10,9 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
-from fedsim.data.holding_out import Ties
 from fedsim.data.partitions import Spread
 from fedsim.data.partitions.sampled import DividedSampledSpread, SampledSpread
+from fedsim.data.splitting.holding_out import Ties
 
 HELD_OUT_PARTS = ("test", "validation")
 """The parts into which a client's held-out examples are divided."""

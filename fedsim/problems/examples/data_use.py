@@ -9,9 +9,9 @@ import numpy as np
 
 from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
 from fedsim.data.files import Leaf, NpzFile
 from fedsim.data.image_source import ImageSource
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.summary import listed
 from fedsim.problems.examples.held_out import client_shares
 from fedsim.problems.models import Architectures

@@ -17,10 +17,10 @@ from torch import Tensor
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.dataset import Dataset
-from fedsim.data.holding_out import Ties
 from fedsim.data.partitions import DisjointSpread, Natural
 from fedsim.data.partitions.base import randomness_of
 from fedsim.data.partitions.sampled import SampledSpread
+from fedsim.data.splitting.holding_out import Ties
 from fedsim.problems.examples.client_split import ClientSplit, SampledClientSplit, TiedClientSplit
 from fedsim.problems.examples.server_rows import split_off_server
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.examples import Examples
-from fedsim.data.labels import IGNORED
+from fedsim.data.batching.examples import Examples
+from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.base import Poison
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.data.examples import Examples
+from fedsim.data.batching.examples import Examples
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, SomeRows, example_set
 from fedsim.problems.gradients.device_examples import DeviceExamples

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedsim.core.randomness import Randomness
 from fedsim.core.user_code.introspection import attributes_of, is_users
-from fedsim.data.batches import Inputs, plain
+from fedsim.data.batching.batches import Inputs, plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
 from fedsim.problems.examples.training_set import examples_of

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from typing_extensions import override
 
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 
 _PRODUCT = re.compile(
     r"mm|matmul|conv(olution)?(\dd)?(_|$)|linear(_|$)|rnn|lstm|gru|attention|[cp_]dist|dot|addr|fft|solve"

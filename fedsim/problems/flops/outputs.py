@@ -10,7 +10,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from typing_extensions import override
 
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.flops.operations import unfused
 
 _NOT_COUNTED = {

@@ -40,7 +40,7 @@ from torch.utils._pytree import tree_map, tree_map_only
 from fedsim.core.errors import error_text
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.user_code.introspection import is_user_code
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.modules import copy_module, global_hooks
 from fedsim.problems.torch_modules.scripted import is_scripted

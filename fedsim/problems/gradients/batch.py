@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.labels import IGNORED
+from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 
@@ -20,7 +20,7 @@ class Batch:
     """The examples of one local step.
 
     Attributes:
-        inputs: a tensor ``[n, ...]``, or :class:`~fedsim.data.batches.Inputs` if there are several.
+        inputs: a tensor ``[n, ...]``, or :class:`~fedsim.data.batching.batches.Inputs` if there are several.
         targets: the targets ``[n, ...]``.
     """
 

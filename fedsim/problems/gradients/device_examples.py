@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedsim.core.errors import warn_once
 from fedsim.core.tensors.gpu_errors import is_gpu_full
-from fedsim.data.batches import moved
+from fedsim.data.batching.batches import moved
 
 
 class DeviceExamples:

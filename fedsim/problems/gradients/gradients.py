@@ -28,7 +28,7 @@ from torch import Tensor, nn
 
 from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
-from fedsim.data.batches import moved
+from fedsim.data.batching.batches import moved
 from fedsim.problems.gradients.batch import Objective
 from fedsim.problems.gradients.flat_module import FlatModule, aligned_vector
 from fedsim.problems.gradients.kept_features import FrozenBackbone, TrainingFeatures

@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.sharing import declared_last
 from fedsim.problems.torch_modules.modules import evaluation_mode

@@ -20,8 +20,8 @@ from torch.utils._pytree import tree_leaves
 
 from fedsim.core.process import cores, usable_memory
 from fedsim.core.randomness import has_drawn, seeded
-from fedsim.data.batches import Inputs, moved, tensors_in
-from fedsim.data.examples import Examples
+from fedsim.data.batching.batches import Inputs, moved, tensors_in
+from fedsim.data.batching.examples import Examples
 from fedsim.data.hashing import content_sha256
 from fedsim.problems.gradients.backbone import Backbone, Features, NotKeptError, find_backbone
 from fedsim.problems.gradients.batch import Batch

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
-from fedsim.data.examples import Examples
 from fedsim.problems.pretrained.huggingface_inputs import input_kind
 from fedsim.problems.scoring.model_interface import ModelInterface
 

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.messages.name_lists import shortened
 from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
-from fedsim.data.examples import Examples
 from fedsim.problems.checks.form_choice import FormChoice
 from fedsim.problems.checks.leak_trials import check_averaged_buffer, naming_leaks
 from fedsim.problems.checks.module_mistakes import (

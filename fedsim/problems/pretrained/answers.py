@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import groupby
 from typing import Any
 
-from fedsim.data.labels import is_answer
+from fedsim.data.preprocessing.labels import is_answer
 from fedsim.problems.pretrained.chats import STAND_IN, Chat, Marked, chat_tokens, in_common, rendered
 
 _REASONING = ("reasoning_content", "thinking", "reasoning")

@@ -9,7 +9,7 @@ from datetime import date
 from os.path import commonprefix
 from typing import Any
 
-from fedsim.data.labels import is_answer
+from fedsim.data.preprocessing.labels import is_answer
 
 Chat = list[dict[str, Any]]
 

@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
+from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
-from fedsim.data.examples import Examples
-from fedsim.data.labels import IGNORED
+from fedsim.data.preprocessing.labels import IGNORED
 
 
 def input_kind(data: Dataset) -> str:

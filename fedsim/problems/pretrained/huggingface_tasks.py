@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.data.dataset import Dataset
-from fedsim.data.labels import IGNORED, is_answer
+from fedsim.data.preprocessing.labels import IGNORED, is_answer
 from fedsim.data.summary import shown
 from fedsim.problems.pretrained.answers import Answers
 from fedsim.problems.pretrained.chats import Chat, prompt_tokens, unseen_parts

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedsim.data.labels import IGNORED
+from fedsim.data.preprocessing.labels import IGNORED
 
 
 class _Unpacked(dict[str, Any]):

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.data.scaling import Moments
+from fedsim.data.preprocessing.scaling import Moments
 from fedsim.problems.pretrained.hub import check_installed, quietly
 
 ADAPTER_CONFIG = "adapter_config.json"

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedsim.data.labels import IGNORED
+from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.scoring.measures import Measure
 
 ENTITY_F1 = "entity_f1"

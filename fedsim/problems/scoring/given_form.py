@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 
 from fedsim.core.tensors.device_copies import moved
-from fedsim.data.given import FLOATS
+from fedsim.data.preprocessing.given import FLOATS
 
 
 class GivenForm(NamedTuple):
     """What is undone before a user's function is called. It holds plain data, which a server sends to its nodes."""
 
     dtype: str = ""
-    """That of the labels, as in :class:`~fedsim.data.given.AsGiven`; empty keeps that of the targets."""
+    """That of the labels, as in :class:`~fedsim.data.preprocessing.given.AsGiven`; empty keeps that of the targets."""
     columns: int = 0
     """For targets ``[n]``: 1 makes a column of them, and a larger number one-hot rows."""
     values: Sequence[int] = ()

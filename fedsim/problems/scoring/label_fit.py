@@ -13,11 +13,11 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.tensors.device_copies import moved
+from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
-from fedsim.data.examples import Examples
-from fedsim.data.labels import IGNORED
-from fedsim.data.scaling import Moments
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.labels import IGNORED
+from fedsim.data.preprocessing.scaling import Moments
 from fedsim.data.summary import listed
 from fedsim.problems.scoring.entities import ENTITY_F1, entity_f1, entity_measure, marks_entities
 from fedsim.problems.scoring.losses import loss_of

@@ -1,6 +1,7 @@
 """What a model's outputs mean for each kind of targets: their shape, losses and metrics, and the predicted table.
 
-The setting ``targets`` is a key of ``OUTPUT_KINDS``. How the labels are read is in :mod:`fedsim.data.target_kinds`.
+The setting ``targets`` is a key of ``OUTPUT_KINDS``. How the labels are read is in
+:mod:`fedsim.data.preprocessing.target_kinds`.
 
 A new kind is one class in each table, under the same name; ``tests/problems/scoring/test_target_kinds.py`` adds soft
 labels. Here it derives from :class:`OutputKind`, and from ``Choices`` if attacks on labels apply; there from
@@ -22,7 +23,7 @@ from typing_extensions import override
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.problems.scoring.label_fit import BALANCED, CANNOT_BALANCE, LabelFit, balanced_loss
 from fedsim.problems.scoring.losses import LOSSES, loss_of
 from fedsim.problems.scoring.measures import Measure

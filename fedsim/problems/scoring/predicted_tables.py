@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.encoding import Encoding
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.problems.scoring.label_fit import unscaled
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.predictors import OutputForm, single_logits

@@ -13,7 +13,7 @@ from torch.nn import functional
 from typing_extensions import override
 
 from fedsim.core.errors import warn_once
-from fedsim.data.labels import IGNORED
+from fedsim.data.preprocessing.labels import IGNORED
 
 Loss = Callable[[Tensor, Tensor], Any]
 

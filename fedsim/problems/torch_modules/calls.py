@@ -21,8 +21,8 @@ from torch.overrides import TorchFunctionMode
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.tensors.device_copies import mirrored
-from fedsim.data.batches import Inputs, copied
-from fedsim.data.labels import IGNORED
+from fedsim.data.batching.batches import Inputs, copied
+from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
 
 LABEL_ARGUMENTS = ("labels", "label", "targets", "target", "y")

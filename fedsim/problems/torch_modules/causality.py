@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import seeded
-from fedsim.data.batches import Inputs, map_tensors, tensors_in
-from fedsim.data.labels import IGNORED
+from fedsim.data.batching.batches import Inputs, map_tensors, tensors_in
+from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode

@@ -13,7 +13,7 @@ from torch.nn.parameter import is_lazy
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.vectors import same_values
-from fedsim.data.batches import tensors_in
+from fedsim.data.batching.batches import tensors_in
 from fedsim.data.summary import listed
 from fedsim.problems.torch_modules.calls import PLAIN, ModuleCall, TrialError, described, items_of
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, train_mode

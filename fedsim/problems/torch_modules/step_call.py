@@ -11,7 +11,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.batches import Inputs, copied, plain
+from fedsim.data.batching.batches import Inputs, copied, plain
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.module_checks import buffer_values, changed_tensors
 

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
-from fedsim.data.examples import Examples
 from fedsim.problems.torch_modules.calls import ModuleCall, call_by_signature, find_call, label_argument
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
 

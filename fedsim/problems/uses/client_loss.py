@@ -21,7 +21,7 @@ from fedsim.client import Context, LocalSGD, LossContext, ModelOnBatch
 from fedsim.client.context import ExampleChange
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import cpu_generator, torch_seeded
-from fedsim.data.batches import copied
+from fedsim.data.batching.batches import copied
 from fedsim.problems.base import Problem
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import aligned_vector

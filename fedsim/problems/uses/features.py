@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.batches import plain
+from fedsim.data.batching.batches import plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import within_memory

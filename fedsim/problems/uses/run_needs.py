@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from fedsim.data.encoding import Encoding
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.problems.examples import held_out
 from fedsim.problems.supervised import Supervised
 

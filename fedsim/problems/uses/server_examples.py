@@ -14,7 +14,7 @@ from torch.func import functional_call
 from typing_extensions import override
 
 from fedsim.core.errors import ConfigError
-from fedsim.data.batches import moved
+from fedsim.data.batching.batches import moved
 from fedsim.federation import Rows, ServerExamples
 from fedsim.problems.architectures import each_model
 from fedsim.problems.checks.copy_checks import fault_of_copies

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from fedsim.communication.attacks import Attack
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.encoding import IN_ORDER
+from fedsim.data.preprocessing.encoding import IN_ORDER
 from fedsim.data.summary import listed
 from fedsim.devices import System
 from fedsim.devices.availability import Bernoulli, Cyclic, Markov

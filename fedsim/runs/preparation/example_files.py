@@ -13,16 +13,16 @@ import numpy as np
 import torch
 
 from fedsim.core.errors import ConfigError
+from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
-from fedsim.data.examples import Examples
 from fedsim.data.files import ImageFolder, NpzFile, TableFile
 from fedsim.data.files.client_folder import client_files
 from fedsim.data.files.image_paths import labelled_images
 from fedsim.data.files.npz import has_test_arrays
 from fedsim.data.findings import MisfitError
 from fedsim.data.loading import load_and_hash
-from fedsim.data.tables.folders import find_files
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.tables.reading.folders import find_files
 from fedsim.data.tables.settings import as_list
 
 TABLE, IMAGES, ARRAYS = (f"fedsim.data.files.{name}" for name in ("TableFile", "ImageFolder", "NpzFile"))

@@ -11,7 +11,7 @@ from fedsim.communication.privacy import Privacy
 from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.core.records.release_keys import DRAWN_NUMBERS
-from fedsim.data.fitting import Fit
+from fedsim.data.preprocessing.fitting import Fit
 from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model

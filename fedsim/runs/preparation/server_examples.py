@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.examples import Examples
+from fedsim.data.batching.examples import Examples
 from fedsim.data.files import TableFile
 from fedsim.data.hashing import content_sha256
 from fedsim.data.summary import UNLABELLED
-from fedsim.data.tables.folders import find_files
+from fedsim.data.tables.reading.folders import find_files
 from fedsim.problems.architectures import each_model
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
 from fedsim.problems.examples.training_set import examples_of
@@ -106,7 +106,7 @@ def _is_part_of_data(problem: Supervised, path: Path) -> bool:
         return False
     parts = [Path(own)]
     if isinstance(problem.data, TableFile):
-        from fedsim.data.tables.parts import FILE  # late, because pandas takes half a second
+        from fedsim.data.tables.reading.parts import FILE  # late, because pandas takes half a second
 
         tables = find_files(str(own), problem.data.client == FILE)
         parts += [*tables.train, *tables.test]

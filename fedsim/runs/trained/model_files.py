@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedsim.core.disk.files import open_plain, write
 from fedsim.core.errors import FedsimError, error_text
-from fedsim.data.fitting import Fit
+from fedsim.data.preprocessing.fitting import Fit
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.pretrained.hub import quietly
 from fedsim.problems.sharing import UNTRAINED

@@ -18,20 +18,20 @@ from torch import Tensor
 
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.arrays import as_array
-from fedsim.data.batches import LABEL_COLUMNS, inputs_and_target
-from fedsim.data.encoding import Encoding
-from fedsim.data.examples import Examples, is_indexable
+from fedsim.data.batching.batches import LABEL_COLUMNS, inputs_and_target
+from fedsim.data.batching.examples import Examples, is_indexable
 from fedsim.data.files.image_files import ImageFiles, raw_pixels
 from fedsim.data.files.image_paths import describe_left_out, find_images, visible_files
 from fedsim.data.files.npz import opened_arrays, read_arrays, standard_name
 from fedsim.data.files.pixels import is_image
 from fedsim.data.files.table import encode_table, read_ids, read_table, read_texts
-from fedsim.data.scaling import rescaled
+from fedsim.data.preprocessing.arrays import as_array
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.scaling import rescaled
+from fedsim.data.preprocessing.target_kinds import target_kind
 from fedsim.data.summary import listed
-from fedsim.data.tables.charsets import read_utf8
-from fedsim.data.tables.folders import table_kind, tables_among
-from fedsim.data.target_kinds import target_kind
+from fedsim.data.tables.reading.charsets import read_utf8
+from fedsim.data.tables.reading.folders import table_kind, tables_among
 from fedsim.problems.evaluating.evaluation_batches import READ_AT_ONCE
 from fedsim.problems.scoring.model_interface import ModelInterface
 
@@ -43,7 +43,7 @@ class NewInputs(NamedTuple):
     """Encoded examples."""
 
     batches: Iterable[Any]
-    """The inputs of the module, a tensor or :class:`~fedsim.data.batches.Inputs` each."""
+    """The inputs of the module, a tensor or :class:`~fedsim.data.batching.batches.Inputs` each."""
     files: list[str] | None = None
     """The file of each example, if these are image files or the rows of several files."""
 

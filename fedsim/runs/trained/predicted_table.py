@@ -7,8 +7,8 @@ from typing import Any
 import pandas as pd
 from torch import Tensor
 
-from fedsim.data.batches import Inputs
-from fedsim.data.encoding import Encoding
+from fedsim.data.batching.batches import Inputs
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.problems.scoring.model_interface import ModelInterface
 from fedsim.problems.scoring.output_kinds import output_kind
 

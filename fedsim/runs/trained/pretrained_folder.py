@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.data.batches import tensors_in
-from fedsim.data.encoding import Encoding
-from fedsim.data.examples import Examples
+from fedsim.data.batching.batches import tensors_in
+from fedsim.data.batching.examples import Examples
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.problems.pretrained.generation import make_greedy
 from fedsim.problems.pretrained.hub import image_settings, load
 from fedsim.problems.pretrained.pretrained_start import change_unit

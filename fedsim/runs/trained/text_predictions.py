@@ -13,13 +13,13 @@ import pandas as pd
 import torch
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.data.chat_columns import ChatColumns, are_chats
-from fedsim.data.encoding import Encoding
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.summary import listed
-from fedsim.data.tables.parts import new_conll, read_new_rows
+from fedsim.data.tables.reading.parts import new_conll, read_new_rows
 from fedsim.data.tables.settings import CONTEXT, as_list
 from fedsim.data.tables.table import Table
-from fedsim.data.text_tasks import as_messages, as_words, task_inputs
+from fedsim.data.text.chat_columns import ChatColumns, are_chats
+from fedsim.data.text.text_tasks import as_messages, as_words, task_inputs
 from fedsim.problems.pretrained.generation import make_greedy
 from fedsim.problems.pretrained.hub import in_one_line, quietly
 from fedsim.problems.pretrained.huggingface_tasks import TokenizeWords, without_first

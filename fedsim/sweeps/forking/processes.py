@@ -32,8 +32,8 @@ PRELOADED = [
     "pyarrow.parquet",
     "pandas",
     "psutil",
-    "fedsim.data.tables.parts",
-    "fedsim.data.checks",
+    "fedsim.data.tables.reading.parts",
+    "fedsim.data.checking.checks",
 ]
 """Modules that every run needs. They are imported once for all, because this takes longer than many short runs."""
 

@@ -25,10 +25,10 @@ from fedsim.core.process import usable_memory
 from fedsim.core.process.settings import process_settings
 from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
-from fedsim.data.encoding import Encoding
-from fedsim.data.fitting import FIT
 from fedsim.data.loading import LOADER, load_and_hash
-from fedsim.data.tables.folders import matches
+from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.fitting import FIT
+from fedsim.data.tables.reading.folders import matches
 from fedsim.sweeps.one_run.temporary import temporary_folder
 
 DATA_FOLDER: ContextVar[Path | None] = ContextVar("data_folder", default=None)

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.cli.main import main
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Dirichlet, Iid
-from fedsim.data.target_kinds import TARGET_KINDS, Cell, TargetKind, Values
+from fedsim.data.preprocessing.target_kinds import TARGET_KINDS, Cell, TargetKind, Values
 from fedsim.problems.scoring.label_fit import LabelFit
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.scoring.output_kinds import OUTPUT_KINDS, OutputKind

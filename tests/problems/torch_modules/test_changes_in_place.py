@@ -13,7 +13,7 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.communication.example_privacy import ExampleNoise
-from fedsim.data.batches import copied
+from fedsim.data.batching.batches import copied
 from fedsim.data.partitions import Iid
 from fedsim.local_rules import SAM, Adversarial
 from fedsim.strategies.fedavg import FedAvg

@@ -1,0 +1,1 @@
+"""Reads the examples of users' data sets when they are due, joins them to batches, and augments these."""

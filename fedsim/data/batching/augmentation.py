@@ -1,0 +1,96 @@
+"""Changes the images of each training batch at random."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from fedsim.core.checks import check_choice
+from fedsim.core.errors import ConfigError
+from fedsim.core.tensors.device_copies import mirrored
+from fedsim.data.batching.batches import moved
+from fedsim.data.preprocessing.labels import IGNORED
+
+AUGMENTATIONS = ("crop", "flip")
+
+BORDER = 8
+"""``crop`` moves an image by up to this fraction of its size: 4 pixels of 32, as is usual for CIFAR."""
+
+SLICED_FROM = 700
+"""On a CPU, images with at least so many numbers are cut one by one. For CIFAR, ``gather`` takes twice as long."""
+
+
+def check_augment(augment: Any) -> tuple[str, ...] | None:
+    """Check the setting ``augment``, one name or a list, and return the names; None if there are none."""
+    if augment is None:
+        return None
+    names = augment if isinstance(augment, Sequence) and not isinstance(augment, str) else [augment]
+    checked = tuple(check_choice("augment", each, AUGMENTATIONS) for each in names)
+    if len(set(checked)) < len(checked):
+        raise ConfigError(f"augment={list(checked)}: has a name twice")
+    return checked or None
+
+
+def augmented(images: Tensor, targets: Tensor, names: Sequence[str], seed: int) -> tuple[Tensor, Tensor]:
+    """Return a changed copy of a batch. Each image gets its own random numbers, which depend only on ``seed``.
+
+    ``crop`` pads an image with zeros, the mean colour of standardised images, and cuts out a part of the old size.
+    ``flip`` mirrors half of the images from left to right.
+
+    Args:
+        images: ``[n, channels, height, width]``.
+        targets: ``[n, ...]``. Masks ``[n, ..., height, width]`` are moved and mirrored with their images.
+        names: some of ``AUGMENTATIONS``.
+        seed: seed of the random numbers, which are drawn on the CPU, so that they are the same for all devices.
+    """
+    generator = torch.Generator().manual_seed(seed)
+    n, size = len(images), images.shape[-2:]
+    borders = [max(1, each // BORDER) if "crop" in names else 0 for each in size]
+    # The rows [n, height] and columns [n, width] of the padded image that each result has.
+    rows, columns = (
+        torch.arange(length) + torch.randint(2 * border + 1, (n, 1), generator=generator)
+        for length, border in zip(size, borders, strict=True)
+    )
+    if "flip" in names:
+        columns = columns.where(torch.rand(n, 1, generator=generator) < 0.5, columns.flip(1))
+    rows, columns = moved((rows, columns), images.device)
+
+    def cut(batch: Tensor, rows: Tensor, columns: Tensor, padding: int = 0) -> Tensor:
+        is_plain = type(batch) is Tensor and batch.is_cpu and batch.dtype is torch.float32 and not batch.requires_grad
+        if is_plain and batch.numel() >= n * SLICED_FROM:
+            return _sliced(batch, rows, columns, borders)
+        pixels = (rows[:, :, None] * (size[1] + 2 * borders[1]) + columns[:, None, :]).view(n, 1, -1)
+        padded = functional.pad(batch, (borders[1], borders[1], borders[0], borders[0]), value=padding)
+        channels = padded.reshape(n, -1, padded.shape[-2] * padded.shape[-1])
+        return channels.gather(2, pixels.expand(-1, channels.shape[1], -1)).view(batch.shape)
+
+    if targets.ndim < 3:
+        return cut(images, rows, columns), targets
+    if targets.shape[-2:] != size:
+        raise ConfigError(
+            f"data.augment: masks {list(targets.shape[1:])} must have the size of their images, {list(size)}"
+        )
+    cut_masks = partial(cut, padding=IGNORED if targets.dtype is torch.int64 else 0)
+    return cut(images, rows, columns), mirrored(cut_masks, targets, rows, columns)
+
+
+def _sliced(batch: Tensor, rows: Tensor, columns: Tensor, borders: Sequence[int]) -> Tensor:
+    """Return these rows and columns of each image, padded with zeros. The one padded image stays in the cache."""
+    height, width = batch.shape[-2:]
+    padded = np.zeros((*batch.shape[1:-2], height + 2 * borders[0], width + 2 * borders[1]), np.float32)
+    middle = padded[..., borders[0] : borders[0] + height, borders[1] : borders[1] + width]
+    result = batch.new_empty(batch.shape)  # by torch, whose last bits depend on the alignment
+    corners = zip(rows[:, 0].tolist(), columns[:, 0].tolist(), columns[:, -1].tolist(), strict=True)
+    for image, target, (top, first, last) in zip(batch.numpy(), result.numpy(), corners, strict=True):
+        middle[...] = image
+        if first <= last:
+            target[...] = padded[..., top : top + height, first : last + 1]
+        else:
+            target[..., ::-1] = padded[..., top : top + height, last : first + 1]
+    return result

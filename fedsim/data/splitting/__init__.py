@@ -1,0 +1,1 @@
+"""Decides which examples are held out or form a fold, and reads which client has which examples."""
