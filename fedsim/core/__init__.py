@@ -1,4 +1,9 @@
-"""Foundations of all other packages: checks of settings, keyed randomness, virtual time, vectors, tables and files."""
+"""Foundations of the other packages. Only what several of them use belongs here.
+
+The top has errors, checks of settings, keyed randomness, virtual time and vectors. The folders have ``messages/`` for
+users, files on the ``disk/``, the ``records/`` and ``settings/`` of runs, ``user_code/``, the ``process/``, and support
+for ``tensors/``.
+"""
 
 from fedsim.core.file_format import FORMAT
 

@@ -1,4 +1,9 @@
-"""Data sets, and the partitions that distribute their examples over clients."""
+"""Data sets, and the partitions that distribute their examples over clients.
+
+A *source* loads a :class:`Dataset`. Sources are in ``images``, ``files/``, ``packaged/`` and ``shakespeare``, and use
+``tables/``, ``text/``, ``preprocessing/`` and ``splitting/``. During a run, ``batching/`` reads the examples, and
+``checking/`` finds what would make its result misleading.
+"""
 
 from fedsim.core.lazy import attach
 

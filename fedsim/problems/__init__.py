@@ -6,6 +6,10 @@ model has ``d`` parameters, whose names and shapes are in the problem's ``layout
 
 :class:`Problem` is the interface, :class:`ScheduleOnly` a problem without training, and :class:`LabelledProblem` the
 base of problems that load a data set. The modules of this package add classification, regression and convex problems.
+
+The top has this interface, and the problems and models that users name. The folders have the parts of a supervised
+problem: its ``examples/``, the ``checks/`` and ``preparing/`` of its module, its ``gradients/``, ``scoring/`` and
+``evaluating/``, and its further ``uses/``.
 """
 
 from fedsim.core.lazy import attach

@@ -1,1 +1,4 @@
-"""Reads tables as people save them, and converts their columns to the inputs, labels and clients of a data set."""
+"""Tables as people save them: ``reading/`` makes a ``Table`` of files, and ``converting/`` a data set of its columns.
+
+The top has what both use: the table itself, its settings, and its numbers.
+"""

@@ -1,4 +1,4 @@
-"""Computes Harrell's C, for runs and for reports."""
+"""Computes Harrell's C."""
 
 from __future__ import annotations
 
