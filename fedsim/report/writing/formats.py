@@ -63,14 +63,10 @@ def as_markdown(tables: Sequence[Block], verdict: Sequence[str] = ()) -> str:
 
 def markdown_rows(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the lines of a table, given its head and its rows as Markdown."""
-    first_width, *widths = (max(3, *map(len, column)) for column in zip(*rows, strict=True))
-    aligned = [
-        [first.ljust(first_width), *(text.rjust(width) for text, width in zip(others, widths, strict=True))]
-        for first, *others in rows
-    ]
-    # The line below the names of the columns. Its colons tell Markdown how the columns are aligned.
-    aligned.insert(1, [":" + "-" * (first_width - 1), *("-" * (width - 1) + ":" for width in widths)])
-    return [f"| {' | '.join(row)} |" for row in aligned]
+    from tabulate import tabulate
+
+    head, *body = rows
+    return tabulate(body, head, "pipe", disable_numparse=True, colglobalalign="right", colalign=["left"]).split("\n")
 
 
 def markdown_lists(paragraphs: Sequence[Sequence[str]]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 import re
@@ -197,13 +196,11 @@ def _flat(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _one_at_a_time(uri: str) -> Iterator[None]:
-    """Lock the folder of an SQLite store. MLflow fails if two runs of a sweep create its tables at the same time."""
+    """Lock an SQLite store. MLflow fails if two runs of a sweep create its tables at the same time."""
+    from filelock import FileLock
+
     with contextlib.ExitStack() as stack:
         if uri.startswith("sqlite:///"):
-            folder = Path(uri.removeprefix("sqlite:///")).parent
-            folder.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(folder, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            with contextlib.suppress(OSError):  # some network file systems cannot lock folders
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
+            with contextlib.suppress(OSError):  # some network file systems have no locks
+                stack.enter_context(FileLock(f"{uri.removeprefix('sqlite:///')}.lock"))
         yield
