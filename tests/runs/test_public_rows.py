@@ -169,6 +169,16 @@ def test_a_random_split_gives_no_public_rows():
     assert pooled == ("pooled scaling", "pooled categories", "pooled fill values", "pooled class weights")
 
 
+@pytest.mark.parametrize("public", [None, PUBLIC], ids=["random split", "test set"])
+def test_a_run_advises_to_publish_its_encoding_only_if_it_has_no_training_row(public, tmp_path, caplog):
+    data = Dataset.from_frame(neighbour()[:80], test=public, client="site", fill="median")
+    simulate(classification(data), out=tmp_path)
+    leaks = "porphyria" in (tmp_path / "encoding.json").read_text()
+    assert leaks == (public is None)
+    assert ("publish only model.safetensors and encoding.json" in caplog.text) == (not leaks)
+    assert ("publish none of these files" in caplog.text) == leaks
+
+
 def test_a_changed_copy_of_a_data_set_is_not_made_again():
     data = of_frames(FRAME, None)
     problem = classification(fedsim.Dataset(**vars(data.described()) | {"train_x": data.train_x * 0}))

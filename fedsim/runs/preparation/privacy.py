@@ -162,7 +162,7 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
         return None
     has_own_data = getattr(sim.pool, "local_data", False)  # such nodes do not train on the data of the problem
     leaks = {
-        **{f"pooled {name}": not has_own_data for name in sim.problem.pooled_statistics},
+        **dict.fromkeys(_pooled_gaps(sim), not has_own_data),
         **dict.fromkeys(sim.strategy.not_private, True),
         "the losses that select clients": sim.selection.reads_losses,
         **dict.fromkeys(bypasses_of(sim).not_covered, True),
@@ -193,6 +193,11 @@ def guarantee_so_far(sim: Simulation) -> Guarantee | None:
     if sim.limits.rounds == 0:  # it uses no noise, so the one that it has planned would mislead
         return replace(found, noise_multiplier=0.0)
     return found
+
+
+def _pooled_gaps(sim: Simulation) -> list[str]:
+    """Return the names for ``not_covered`` of what the problem has fitted on the examples of all clients."""
+    return [f"pooled {name}" for name in sim.problem.pooled_statistics]
 
 
 def _may_use_further_uploads(sim: Simulation) -> bool:
@@ -237,11 +242,13 @@ def announce_privacy(sim: Simulation) -> None:
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
     if of_examples is not None:
+        advice = "publish only model.safetensors and encoding.json"
+        if set(_pooled_gaps(sim)) & set(guarantee.not_covered):
+            advice = "encoding.json and the model depend on training rows without noise, so publish none of these files"
         logger.warning(
             "privacy: epsilon covers the training examples in models and updates. Test and validation examples, the "
-            "choice of the best model, and the run's log and tables get no noise; publish only model.safetensors and "
-            "encoding.json"
-        )
+            "choice of the best model, and the run's log and tables get no noise; %s", advice,
+        )  # fmt: skip
     elif sim.evaluation.every and _validates_on_clients(sim):
         logger.warning(
             "privacy: epsilon does not cover the choice of the best model, which reads validation examples of clients "
