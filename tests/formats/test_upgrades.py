@@ -30,6 +30,7 @@ from fedsim.formats.renamed import RENAMED
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.storage.checkpoint import CheckpointFolder
 from fedsim.runs.storage.serialization import CheckpointError
+from fedsim.simulation.state.live_tasks import LiveTask
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.sweeps.one_run.members import Action, next_action
@@ -204,6 +205,10 @@ def test_moving_a_class_of_fedsim_changes_no_stored_file(tmp_path: Path, monkeyp
 def test_a_checkpoint_cannot_name_a_class_that_opens_files(tmp_path):
     with pytest.raises(CheckpointError, match="which a checkpoint cannot contain"):
         CheckpointFolder(tmp_path, {}, []).find_class("fedsim.runs.storage.checkpoint:CheckpointFolder")
+
+
+def test_a_checkpoint_of_todays_format_may_name_a_class_that_has_moved(tmp_path):
+    assert CheckpointFolder(tmp_path, {}, []).find_class("fedsim.simulation.tasks:LiveTask") is LiveTask
 
 
 def test_each_renamed_class_has_the_name_under_which_it_is_stored_today():
