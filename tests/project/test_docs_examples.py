@@ -105,8 +105,7 @@ def test_a_run_says_what_the_page_on_tables_shows(capsys: pytest.CaptureFixture[
     assert unwrapped in Path("visits/run.log").read_text() + "".join(capsys.readouterr())
 
 
-def test_flower_app_in_python_passes_virtual_time(capsys: pytest.CaptureFixture[str]) -> None:
-    manual.snippet_with("FedTrimmedAvg").run()
-    times = [float(each) for each in capsys.readouterr().out.rpartition("[")[2].strip("]\n").split(",")]
+def test_flower_app_in_python_passes_virtual_time() -> None:
+    times = manual.snippet_with("def server_fn").run()["run"].metrics.time.tolist()
     assert len(times) == 4
     assert times == sorted(set(times))
