@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import tomllib
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -83,6 +84,13 @@ def test_every_package_is_installed() -> None:
     listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     found = {".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("fedsim/**/__init__.py")}
     assert set(listed) == {*found, "fedsim.conf", "fedsim.strategies"}
+
+
+def test_the_large_packages_have_folders_of_at_most_16_modules() -> None:
+    large = [ROOT / "fedsim" / name for name in ("core", "simulation", "problems", "data")]
+    sizes = Counter(path.parent for path in PYTHON if any(map(path.is_relative_to, large)))
+    assert set(large) <= sizes.keys()
+    assert {folder: size for folder, size in sizes.items() if size > 16} == {}
 
 
 def test_no_test_imports_another() -> None:
