@@ -140,7 +140,7 @@ def test_differences_are_in_the_table_and_in_the_csv(sweep: Path, capsys: pytest
     assert main([*arguments, "--format", "markdown"]) == 0
     shown = capsys.readouterr().out.splitlines()[-1]
     mean = np.mean(np.subtract(FINAL["fedbuff"], FINAL["fedavg"]))
-    assert f"| fedbuff |   fedavg | +{mean:.4f} ± " in shown
+    assert f"| fedbuff |     fedavg | +{mean:.4f} ± " in shown
     assert "-6.50 ± 2.05 (4)" in shown
     assert main([*arguments, "--format", "csv"]) == 0
     plain, beside = rows_of(capsys.readouterr().out)
