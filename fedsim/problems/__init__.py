@@ -9,7 +9,8 @@ base of problems that load a data set. The modules of this package add classific
 
 The top has this interface, and the problems and models that users name. The folders have the parts of a supervised
 problem: its ``examples/``, the ``checks/`` and ``preparing/`` of its module, its ``gradients/``, ``scoring/`` and
-``evaluating/``, and its further ``uses/``.
+``evaluating/``, and its further ``uses/`` and ``flops/``. They build on ``manual_layers/``, ``pretrained/`` and
+``torch_modules/``, which work on modules without a problem.
 """
 
 from fedsim.core.lazy import attach

@@ -242,7 +242,7 @@ def announce_privacy(sim: Simulation) -> None:
     for name in guarantee.not_covered:
         logger.warning("privacy: epsilon does not cover %s%s", name, f": {REMEDIES[name]}" if name in REMEDIES else "")
     if of_examples is not None:
-        advice = "publish only model.safetensors and encoding.json"
+        advice = "of a deployment, publish only model.safetensors and encoding.json"
         if set(_pooled_gaps(sim)) & set(guarantee.not_covered):
             advice = "encoding.json and the model depend on training rows without noise, so publish none of these files"
         logger.warning(

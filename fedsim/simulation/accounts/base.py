@@ -6,9 +6,9 @@ To add a total, as ``tests/support/added_total.py`` does:
 
 1. Append a ``Cost`` with ``is_optional=True`` and a ``text`` to ``COSTS`` of ``core/records/costs.py``. With
    ``ranked``, reports rank methods by it. Describe the column below ``METRIC_COLUMNS`` of ``core/records/log.py``.
-2. Append a subclass of :class:`Account` with this ``column`` to ``ACCOUNTS``. Its ``of`` returns None unless a setting
-   asks for it, so that other runs keep their tables. The next round's tasks start before an evaluation, so count in
-   ``on_task_close`` what only finished tasks should add.
+2. Append a subclass of :class:`Account` with this ``column`` to ``ACCOUNTS`` of ``opening.py``. Its ``of`` returns None
+   unless a setting asks for it, so that other runs keep their tables. The next round's tasks start before an
+   evaluation, so count in ``on_task_close`` what only finished tasks should add.
 3. For a limit, give the row a ``limit`` and the message ``if_missing``. Add a last field of this name to ``Stop``, and
    a key to ``conf/config.yaml``, both with the default None.
 
