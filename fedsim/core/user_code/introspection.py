@@ -129,7 +129,7 @@ def _arguments(target: Any) -> dict[str, Any]:
 INSTALLED = re.compile(r"[/\\](site|dist)-packages[/\\]")
 """Found in the paths of files of installed packages."""
 
-LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
+LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]))
 """Folders of the standard library and of fedsim."""
 
 
