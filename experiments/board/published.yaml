@@ -242,8 +242,9 @@
   setting: FedAdam on TCGA-BRCA, Cox's model, 6 regions, 100 steps in batches of 8, 5 rounds; Harrell's C
   published: 84.2
   spread: 1.7
-  explanation: Four seeds end between 83.3 and 85.1, and one at 54.1. Age is not scaled, so C swings by up to 37 points
-    from round to round, and the initial weight of age decides whether round 5 is a good one.
+  explanation: Weak agreement, within a wide interval. Four seeds end between 83.2 and 86.5, and one at 64.7. Age is not
+    scaled, so C swings by up to 38 points from round to round, and the initial weight of age decides whether round 5 is
+    a good one.
 18a:
   study: '18'
   method: FedAvg
