@@ -18,6 +18,7 @@ settings:
   schedule.factor: 0.998
   compute: constant
   network: none
+  pool.kernel: torch  # the stored results have torch's rounding; the C kernel gives other digits
 budget: {rounds: 500}
 seeds: [0, 1]
 methods:
