@@ -11,7 +11,6 @@ from fedsim.studies.command import description, included_studies
 
 ALLOWED = {
     "anarchic": {r"methods are allowed to train different numbers.*": "its budget counts updates, and not time"},
-    "cifar10": {r"AfaCd: the schedule does not scale the server's step.*": "the study decays the local rate"},
     "partition_for_each_seed": {r".*each seed has its own partition.*": "they may also be different non-IID levels"},
     "sites": {r".*column b is constant.*": "the test has put this flaw into its data"},
 }
