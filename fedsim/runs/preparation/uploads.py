@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedsim.client import Context, LocalSGD
+from fedsim.client.states import checked_initial_state
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness, seeded
 from fedsim.problems import Problem
@@ -62,7 +63,7 @@ def _with_private_numbers(rule: LocalSGD, problem: Problem) -> set[str]:
         return plain
 
     trial.finish, trial._architecture = finish, None  # type: ignore[method-assign]
-    client, state = int(problem.samples.argmax()), rule.initial_state(problem.layout)
+    client, state = int(problem.samples.argmax()), checked_initial_state(rule, problem.layout)
     rate = max(rule.lr) if isinstance(rule.lr, list) else rule.lr
     task = TaskInput(0, client, 0, "trial", problem.initial(), {}, state, rate, steps=1)
     trainer_for(problem, {"trial": trial}, Randomness(0)).train([task])

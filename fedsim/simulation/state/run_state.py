@@ -8,7 +8,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,8 +16,9 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
+from fedsim.client.states import checked_initial_state
 from fedsim.communication import Channel
-from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import NS, EventQueue
 from fedsim.core.randomness import Randomness
 from fedsim.core.records.special_cases import NOT_DETERMINISTIC
@@ -292,9 +293,5 @@ class ClientStates:
         """
         initial: State = {}
         for rule in self.rules.values():
-            state: Any = rule.initial_state(self.layout)
-            if not isinstance(state, Mapping) or not all(isinstance(each, Tensor) for each in state.values()):
-                name = type(rule).__name__
-                raise SimulationError(f"{name}.initial_state() must give a dict of tensors, got {state!r}")
-            initial.update(state)
+            initial.update(checked_initial_state(rule, self.layout))
         return initial

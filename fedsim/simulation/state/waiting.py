@@ -26,6 +26,7 @@ from torch import Tensor
 
 from fedsim.client import LocalSGD
 from fedsim.client.sgd import OPTIMIZER_PREFIX
+from fedsim.client.states import checked_initial_state
 from fedsim.core.vectors import Layout
 from fedsim.problems.sharing import PREVIOUS, PRIVATE
 
@@ -39,8 +40,9 @@ def is_mirrored(name: str, rules: Iterable[LocalSGD]) -> bool:
 
 def has_mirrored_vector(rules: Collection[LocalSGD], layout: Layout) -> bool:
     """Return whether clients have enough mirrored state for a vector like the model's, such as a control variate."""
-    state = {name: x for rule in rules for name, x in rule.initial_state(layout).items() if is_mirrored(name, rules)}
-    return sum(x.numel() for x in state.values()) >= max(layout.size - layout.statistics, 1)
+    state = {name: x for rule in rules for name, x in checked_initial_state(rule, layout).items()}
+    mirrored = sum(x.numel() for name, x in state.items() if is_mirrored(name, rules))
+    return mirrored >= max(layout.size - layout.statistics, 1)
 
 
 @dataclass
