@@ -177,6 +177,27 @@ def test_initial_reuses_the_encoding(caplog: pytest.LogCaptureFixture) -> None:
     assert "the data do not fit the encoding of its run" in caplog.text
 
 
+MISFITS = {
+    "a column": lambda frame: frame.rename(columns={"age": "years"}),
+    "a class": lambda frame: frame.replace({"label": {"007": "zero"}}),
+}
+
+
+@pytest.mark.parametrize("renamed", MISFITS)
+@pytest.mark.parametrize("command", ["run", "check", "run -m hydra/launcher=basic"])
+def test_a_model_is_not_evaluated_on_data_that_misfit_its_encoding(renamed: str, command: str, capsys) -> None:
+    trained(TABLE)
+    for name, frame in (("train", TRAIN), ("test", TEST)):
+        MISFITS[renamed](frame).to_csv(f"rows/{name}.csv", index=False)
+    words = "data=table data.path=rows data.exclude=[old,red,site] clients=2 partition=iid rounds=0 out=tested"
+    capsys.readouterr()
+    assert main([*command.split(), *words.split(), "initial=run/model.safetensors"]) == 2
+    assert "rounds=0 would evaluate it on inputs or classes with other meanings" in capsys.readouterr().err
+    assert not list(Path().glob("tested/**/metrics.*"))
+    shutil.copy("run/model.safetensors", "alone.safetensors")  # the remedy
+    assert main([*command.split(), *words.split(), "initial=alone.safetensors"]) == 0
+
+
 PIXELS = np.random.default_rng(0).integers(0, 256, (20, 5, 6, 3), dtype=np.uint8)
 
 

@@ -17,6 +17,8 @@ class Fit(NamedTuple):
     scales_features: bool = True
     scales_targets: bool | None = None
     """None leaves it to the problem."""
+    trains: bool = True
+    """Whether the run trains, so that an initial model can adapt to another encoding."""
 
     @classmethod
     def of(cls, encoding: Encoding) -> Fit:
