@@ -18,9 +18,9 @@ settings:
   schedule.factor: 0.998
   compute: constant
   network: none
-  pool.kernel: torch  # the stored results have torch's rounding; the C kernel gives other digits
 budget: {rounds: 500}
 seeds: [0, 1]
 methods:
   SCAFFOLD: {strategy: scaffold, strategy.option: change}
-  SCAFFOLD-II: {strategy: scaffold}
+  # Its stored results have torch's rounding; the C kernel gives other digits.
+  SCAFFOLD-II: {strategy: scaffold, pool.kernel: torch}
