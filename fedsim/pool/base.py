@@ -43,11 +43,13 @@ class Pool(ABC):
 
     Args:
         group: largest number of tasks to train together, or ``"auto"``.
-        device: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``. Tensors of tasks and results are in main memory.
+        device: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``. A result is on the device of its task's start.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
             The run stays deterministic if all operations of the model are.
-        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
+        deterministic: False leaves torch's flags for a GPU as they are, such as cuDNN's autotuning.
+        thread_safe: states that the module, the loss and the local rule keep nothing from one call to the next.
+        graphs: whether a GPU replays gradients as CUDA graphs, for several clients at once, where the model allows it.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.
@@ -65,12 +67,14 @@ class Pool(ABC):
     kernel: str = "auto"
     fused_attention: bool = False
     deterministic: bool = True
+    thread_safe: bool = False
+    graphs: bool = True
     why_no_workers: str = ""
     """Why all workers were lost, so that the process of the simulation trains the tasks; empty if it does not."""
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False,
-        deterministic: bool = True,
+        deterministic: bool = True, thread_safe: bool = False, graphs: bool = True,
     ) -> None:  # fmt: skip
         try:
             self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)
@@ -80,13 +84,15 @@ class Pool(ABC):
         _kernel_for(kernel)  # raises ConfigError if the kernel is unknown or not built
         self.kernel = kernel
         self.deterministic = check_bool("deterministic", deterministic)
+        self.thread_safe = check_bool("thread_safe", thread_safe)
+        self.graphs = check_bool("graphs", graphs)
         self.fused_attention = check_bool("fused_attention", fused_attention)
         if self.fused_attention and self.device == "cpu":
             raise ConfigError("fused_attention=true: has no effect with device=cpu; leave it out, or use device=cuda")
 
     @property
     def _gpu_flags(self) -> GpuFlags:
-        return GpuFlags(self.fused_attention, self.deterministic)
+        return GpuFlags(self.fused_attention, self.deterministic, self.thread_safe, self.graphs)
 
     def identity(self) -> dict[str, Any]:
         """Return the settings on which the last digits of a run's results depend, as plain values."""
@@ -95,6 +101,8 @@ class Pool(ABC):
         settings = {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
         if not self.deterministic:
             settings["deterministic"] = False
+        if self.graphs:
+            settings["graphs"] = True
         settings |= gpu_identity(self.device)
         if self.fused_attention:
             settings["fused_attention"] = True

@@ -13,7 +13,7 @@ from functools import partial
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.core.checks import check_bool, check_optional_int
+from fedsim.core.checks import check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.process import return_freed_memory
 from fedsim.core.process.threads import Threads, free_cores
@@ -48,8 +48,10 @@ class InlinePool(Pool):
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
             The run stays deterministic if all operations of the model are.
         thread_safe: states that several threads may run your module, loss and local rule at once, each with a copy of
-            the module and the rule. Without it, your code runs in threads only if a check finds no side effects.
-        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
+            the module and the rule. Without it, your code runs in threads, or as a CUDA graph, only if a check finds
+            no side effects.
+        deterministic: False leaves torch's flags for a GPU as they are, such as cuDNN's autotuning.
+        graphs: whether a GPU replays gradients as CUDA graphs, for several clients at once, where the model allows it.
 
     Raises:
         ConfigError: if a setting is wrong, the kernel is not built, or there is no GPU.
@@ -59,15 +61,16 @@ class InlinePool(Pool):
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None,
-        fused_attention: bool = False, thread_safe: bool = False, deterministic: bool = True,
+        fused_attention: bool = False, thread_safe: bool = False, deterministic: bool = True, graphs: bool = True,
     ) -> None:  # fmt: skip
-        super().__init__(group, device, kernel, fused_attention, deterministic)
+        super().__init__(group, device, kernel, fused_attention, deterministic, thread_safe, graphs)
         self.threads = check_optional_int("threads", threads, minimum=1, maximum=4096)
         if self.device != "cpu" and (self.threads or 1) > 1:
             raise ConfigError(f"threads={threads}: has no effect with device={self.device}; leave it out")
-        self.thread_safe = check_bool("thread_safe", thread_safe)
-        if self.device != "cpu" and self.thread_safe:
-            raise ConfigError(f"thread_safe=true: has no effect with device={self.device}; leave it out")
+        if self.device != "cpu" and self.thread_safe and not self.graphs:
+            raise ConfigError(
+                f"thread_safe=true: has no effect with device={self.device} and graphs=false; leave it out"
+            )
         self._threads = Threads()
         self._opened = self._spared_seconds = 0.0
         """When the run began, or infinity after the hint at workers; and how much time these would have saved."""

@@ -68,14 +68,16 @@ def gpu_identity(device: torch.device | str) -> dict[str, str]:
 
 
 class GpuFlags(NamedTuple):
-    """The settings of a pool that decide whether a GPU repeats its results."""
+    """The settings of a pool that decide how a GPU computes."""
 
     fused_attention: bool = False
     deterministic: bool = True
+    thread_safe: bool = False
+    graphs: bool = True
 
     def applied(self, device: torch.device) -> AbstractContextManager[None]:
         """Return :func:`reproducible` with these settings."""
-        return reproducible(device, *self)
+        return reproducible(device, self.fused_attention, self.deterministic)
 
 
 DEFAULT_FLAGS = GpuFlags()
