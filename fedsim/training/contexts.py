@@ -97,6 +97,14 @@ class StackContext(Context):
         """Train the stack by a rule, and return what the clients upload."""
         return rule.run(self)
 
+    def final_statistics(self) -> Tensor:
+        """Return the running statistics ``[n, b]`` that the clients have after the rule has run; ``b`` may be 0."""
+        if self.step < 0 and self.full_pass_statistics is not None:
+            return self.full_pass_statistics
+        if self.statistics is None:
+            return self.lr.new_empty(len(self.clients), 0)
+        return self.statistics
+
     # A rule may lower `steps`. The whole stack then follows its first row, so the trainer repeats each task alone.
 
     def _until_last_step(self, batches: Iterable[_Batch]) -> Iterator[tuple[int, _Batch]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,6 +12,8 @@ from torch import Tensor
 from fedsim.core.vectors import is_aligned
 from fedsim.training.tasks import TaskInput
 
+_CPU = torch.device("cpu")
+
 
 def start_vectors(tasks: Sequence[TaskInput]) -> Tensor:
     """Return the parameters from which tasks start: ``[d]`` if they share one tensor, else ``[n, d]``."""
@@ -19,10 +21,12 @@ def start_vectors(tasks: Sequence[TaskInput]) -> Tensor:
     return starts[0] if all(start is starts[0] for start in starts) else torch.stack(starts)
 
 
-def split_rows(stacks: Any, what: str, count: int, copies: bool = True) -> list[dict[str, Tensor]]:
+def split_rows(
+    stacks: Any, what: str, count: int, copies: bool = True, device: torch.device = _CPU
+) -> list[dict[str, Tensor]]:
     """Return the rows of named stacks ``[count, ...]``, as one dict of tensors for each task.
 
-    In main memory, the tensors of different tasks never share memory. Rows on a GPU are views, for :func:`on_device`.
+    The tensors of different tasks never share memory, except for those that :func:`on_device` must still copy.
 
     Args:
         stacks: the stacks that a local rule has returned.
@@ -30,6 +34,7 @@ def split_rows(stacks: Any, what: str, count: int, copies: bool = True) -> list[
         count: how many rows there must be.
         copies: False to return views of the stacks instead of copies, if their rows are aligned in memory. This is
             faster, but the whole stack stays in memory as long as one of its rows is used.
+        device: where the results of the tasks belong. The rows of a stack on another device are views.
 
     Raises:
         TypeError: if ``stacks`` is no mapping from names to such tensors.
@@ -48,19 +53,19 @@ def split_rows(stacks: Any, what: str, count: int, copies: bool = True) -> list[
         copies = len(addresses) < len(stacks)
     rows: list[dict[str, Tensor]] = [{} for _ in range(count)]
     for name, stack in stacks.items():
-        is_copied = copies and stack.is_cpu
+        is_copied = copies and stack.device == device
         for tensors, row in zip(rows, stack.detach().unbind(), strict=True):
             tensors[str(name)] = torch.clone(row, memory_format=torch.contiguous_format) if is_copied else row
     return rows
 
 
-def finite_rows(stacks: Mapping[str, Tensor], count: int) -> list[bool | None]:
-    """Return for each row of named stacks ``[count, ...]``: True if all its numbers are finite, None if uncertain.
+def finite_rows(stacks: Iterable[Tensor], count: int) -> list[bool | None]:
+    """Return for each row of stacks ``[count, ...]``: True if all its numbers are finite, None if uncertain.
 
     The sum of a row is finite only if all its numbers are. It may also overflow, so an infinite sum proves nothing.
     """
     is_finite: list[bool | None] = [True] * count
-    for stack in stacks.values():
+    for stack in stacks:
         if stack.is_floating_point() and stack.numel():
             for row, total in enumerate(stack.detach().reshape(count, -1).sum(1).tolist()):
                 if not math.isfinite(total):

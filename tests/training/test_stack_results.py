@@ -57,16 +57,16 @@ def test_what_clients_keep_never_holds_a_whole_stack_in_memory() -> None:
 def test_a_row_is_called_finite_only_if_it_is() -> None:
     made = torch.zeros(ROWS, SIZE)
     made[1, 3], made[2, 0], made[3, 6] = math.nan, math.inf, -math.inf
-    assert finite_rows({"delta": torch.ones(ROWS), "other": made}, ROWS) == [True, None, None, None, True]
+    assert finite_rows({"delta": torch.ones(ROWS), "other": made}.values(), ROWS) == [True, None, None, None, True]
 
 
 def test_finite_numbers_with_an_infinite_sum_are_left_to_be_looked_at() -> None:
     large = torch.finfo(torch.float32).max
-    assert finite_rows({"delta": torch.full((2, 3), large)}, 2) == [None, None]
+    assert finite_rows({"delta": torch.full((2, 3), large)}.values(), 2) == [None, None]
 
 
 def test_whole_numbers_are_finite() -> None:
-    assert finite_rows({"count": torch.ones(2, dtype=torch.int64)}, 2) == [True, True]
+    assert finite_rows({"count": torch.ones(2, dtype=torch.int64)}.values(), 2) == [True, True]
 
 
 def test_rows_of_a_stack_are_aligned_and_apart() -> None:
