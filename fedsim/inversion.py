@@ -146,13 +146,13 @@ class Inversion:
             return
         change = update.get("delta", update.get("model"))
         if "gradient" in update:
-            self.updates[client] = _Update(client, start.clone(), update["gradient"].clone())
+            self.updates[client] = _Update(client, start.cpu().clone(), update["gradient"].cpu().clone())
         elif change is not None:
             # With plain SGD: change = -rate * steps * mean gradient.
             rule = self._sim.strategy.jobs["train"]
             rate = rate_of_client(rule, client, self._sim.round)
             steps = float(np.max(rule.local_steps(np.array([client]), self._sim.samples[[client]])))
-            self.updates[client] = _Update(client, start.clone(), -change / max(rate * steps, 1e-12))
+            self.updates[client] = _Update(client, start.cpu().clone(), -change.cpu() / max(rate * steps, 1e-12))
 
     def attack(self, examples: int = 1) -> list[Reconstruction]:
         """Reconstruct the examples of each stored update.

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
@@ -26,6 +27,7 @@ from fedsim.core.checks import check_choice, check_int, check_number, check_opti
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Draw
 from fedsim.core.settings.arguments import Recorded
+from fedsim.core.tensors.device_copies import moved
 from fedsim.core.vectors import Layout, column_blocks, widened
 from fedsim.optimizers import CosineDecay, LinearDecay
 
@@ -131,6 +133,8 @@ def mix(mixing_matrix: Tensor, models: Tensor, *, in_place: bool = False) -> Ten
 
     With ``in_place``, the result overwrites ``models [n, d]`` block by block, unless this would change its last bits.
     """
+    if not models.is_cpu:
+        return _mix_on_gpu(mixing_matrix, models, in_place)
     if in_place and rounds_all_columns_alike(mixing_matrix, models.dtype):
         for block in column_blocks(models):
             block.copy_(mix(mixing_matrix, block))
@@ -139,6 +143,42 @@ def mix(mixing_matrix: Tensor, models: Tensor, *, in_place: bool = False) -> Ten
     weights = mixing_matrix.to(wide.dtype)
     mixed: Tensor = torch.sparse.mm(weights, wide) if weights.is_sparse else weights @ wide
     return mixed.to(models.dtype)
+
+
+def _mix_on_gpu(mixing_matrix: Tensor, models: Tensor, in_place: bool) -> Tensor:
+    """Return :func:`mix` by a few large products, which are the same with and without ``in_place``."""
+    dtype = torch.promote_types(models.dtype, torch.float32)
+    if torch.backends.cuda.matmul.fp32_precision == "tf32":  # it would round the models to 11 bits in every step
+        dtype = torch.float64
+    if mixing_matrix.is_sparse:
+        product = _sparse_product(mixing_matrix.cpu().to(dtype), models.device)
+    else:
+        product = moved(mixing_matrix.to(dtype), models.device).matmul
+    mixed = models if in_place else torch.empty_like(models)
+    for block, result in zip(column_blocks(models), column_blocks(mixed), strict=True):
+        result.copy_(product(block.to(dtype)))
+    return mixed
+
+
+def _sparse_product(mixing_matrix: Tensor, device: torch.device) -> Callable[[Tensor], Tensor]:
+    """Return the function that multiplies a stack on a GPU by a sparse matrix.
+
+    A GPU's own sparse product adds in any order. This one adds the first entry of each row, then the second, and so on.
+    """
+    matrix = mixing_matrix.coalesce()
+    rows = matrix.indices()[0]
+    places_in_rows = torch.arange(len(rows)) - torch.searchsorted(rows, rows)
+    order, counts = places_in_rows.argsort(stable=True), places_in_rows.bincount().tolist()
+    indices, weights = moved(matrix.indices()[:, order], device), moved(matrix.values()[order], device)
+    terms = list(zip(indices.split(counts, dim=1), weights.split(counts), strict=True))
+
+    def product(models: Tensor) -> Tensor:
+        total = torch.zeros_like(models)
+        for (receivers, senders), weight in terms:
+            total.index_copy_(0, receivers, total[receivers].addcmul_(weight[:, None], models[senders]))
+        return total
+
+    return product
 
 
 def rounds_all_columns_alike(mixing_matrix: Tensor, dtype: torch.dtype) -> bool:

@@ -78,6 +78,7 @@ class AfaCd(Strategy):
     good_rate_times_staleness = 1.0  # c; measured with 50 and 100 clients on the default problem
     tasks_counted, tasks_counted_at = 0, -1.0  # A, and the time at which it was counted
     sum_of_auto_rates = 0.0
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -207,6 +208,7 @@ class AfaCs(AfaCd):
     """AFA-CS: as AFA-CD, but the server descends along the mean of all clients' latest mean gradients."""
 
     good_rate_times_staleness = 0.5
+    works_on_any_device = True
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:
@@ -217,7 +219,7 @@ class AfaCs(AfaCd):
         super().start(fed)
         self.G: dict[int, Tensor] = {}
         # In double precision, because the rounding errors of all updates stay in the sum.
-        self.G_sum = torch.zeros(fed.layout.size, dtype=torch.float64)
+        self.G_sum = fed.layout.zeros().double()
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Replace the client's G_i, or for sample weights n_i G_i; after every m updates publish x <- x - eta G."""

@@ -47,6 +47,7 @@ class AsyncFedAvg(Strategy):
     """
 
     publishes_each_update = True
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -18,7 +18,6 @@ Departures  We could only read the paper's abstract. The formulas are those of F
 from __future__ import annotations
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
@@ -48,6 +47,8 @@ class CA2FL(Asynchronous):
         server_lr: eta, the server learning rate.
     """
 
+    works_on_any_device = True
+
     def __init__(
         self,
         local: LocalSGD | None = None,
@@ -76,7 +77,7 @@ class CA2FL(Asynchronous):
         self.p = objective_weights(fed.samples, self.weighting)
         self.h: dict[int, Tensor] = {}
         # In double precision, because the rounding errors of all updates stay in the sum.
-        self.h_mean = torch.zeros(fed.layout.size, dtype=torch.float64)
+        self.h_mean = fed.layout.zeros().double()
         """sum_j p_j h_j."""
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:

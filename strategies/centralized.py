@@ -25,6 +25,7 @@ class Centralized(Reference):
     """All training examples are in one place, and a round is an epoch over them."""
 
     pools_examples = True
+    works_on_any_device = True
 
     def start_models(self, fed: Federation, clients: NDArray[np.int64]) -> Tensor:
         """Return x."""

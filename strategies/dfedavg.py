@@ -55,6 +55,8 @@ class DFedAvg(Peers):
         merge_until: last round that ends with the mean of all models; null for the last one of the run.
     """
 
+    works_on_any_device = True
+
     def __init__(
         self,
         local: LocalSGD | None = None,

@@ -30,6 +30,8 @@ class DPSGD(Peers):
     ``train``, ``mix``, ``complete`` and the attributes that they use are those of :class:`fedsim.Peers`.
     """
 
+    works_on_any_device = True
+
     def __init__(self, local: LocalSGD | None = None, topology: Topology | None = None, **settings: Any) -> None:
         local = local if local is not None else LocalSGD()
         if local.steps not in (None, 1):

@@ -38,6 +38,7 @@ class DyLU(Asynchronous):
     """
 
     publishes_each_update = True
+    works_on_any_device = True
 
     def __init__(
         self,

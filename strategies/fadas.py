@@ -56,6 +56,7 @@ class FADAS(Asynchronous):
 
     calls_aggregator = True  # allows robust rules, such as the median, in place of the mean
     no_server_reason = "has its own server optimizer, AMSGrad"  # completes the message that rejects another one
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -121,7 +121,7 @@ class AugmentedSGD(CorrectedSGD):
         if self.warm_start:
             # A client without examples makes no steps. It must start from theta, or y would grow by rho (w - theta)
             # forever.
-            makes_steps = torch.from_numpy(ctx.steps).to(x.device).unsqueeze(1) > 0
+            makes_steps = torch.from_numpy(ctx.steps).to(x.device, non_blocking=True).unsqueeze(1) > 0
             x.copy_(torch.where(makes_steps & (ctx.state["joined"] > 0), ctx.state["model"], x))
         return x
 
@@ -181,6 +181,7 @@ class FedADMM(Synchronous):
     no_server_reason = "keeps its model equal to the mean of the clients' augmented models"
     methods_with_replies = (*Synchronous.methods_with_replies, "delta")
     terms_of_theta = ClientTerms()  # stores nothing, unless `start` replaces it
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -114,6 +114,7 @@ class FedAMD(FedAvg):
     """
 
     calls_aggregator = False
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -51,6 +51,7 @@ class FedAsync(Asynchronous):
 
     publishes_each_update = True
     no_server_reason = "mixes models and adds no step"  # completes the message that rejects a server optimizer
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -76,6 +76,7 @@ class FedAT(Strategy):
     """
 
     no_server_reason = "averages the models of its tiers and adds no step"
+    works_on_any_device = True
 
     def __init__(
         self, local: LocalSGD | None = None, tiers: int | None = None, prox: float = 0.4, weighting: str = "samples"

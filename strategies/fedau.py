@@ -100,6 +100,7 @@ class FedAU(FedAvg):
 
     calls_aggregator = False
     default_sampling = "online"
+    works_on_any_device = True
 
     def __init__(
         self, local: LocalSGD | None = None, cutoff: int | None = 50, weighting: str = "uniform", **settings: Any
@@ -148,6 +149,7 @@ class KnownProbability(FedAvg):
 
     calls_aggregator = False
     default_sampling = "online"
+    works_on_any_device = True
 
     def __init__(
         self,

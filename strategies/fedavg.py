@@ -48,6 +48,7 @@ class FedAvg(Synchronous):
     """
 
     calls_aggregator = True  # allows robust rules, such as the median, in place of the mean
+    works_on_any_device = True
 
     def __init__(
         self,

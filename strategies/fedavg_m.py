@@ -95,6 +95,7 @@ class FedAvgMomentum(FedAvg):
     local_rule: ClassVar[type[MomentumSteps]] = MomentumSteps
     """The rule that wraps the user's ``local``."""
     weights_on_arrival = FedAvg.weights_on_arrival  # delete this if `aggregate` needs more than the mean update
+    works_on_any_device = True
 
     def __init__(
         self, local: LocalSGD | None = None, beta: float = 0.1, weighting: str = "uniform", **settings: Any
@@ -168,6 +169,7 @@ class FedAvgMomentumVR(FedAvgMomentum):
 
     no_server_reason = "computes the previous model from its own step"  # why a run with ``server`` is rejected
     local_rule = ReducedVarianceSteps
+    works_on_any_device = True
 
     def __init__(
         self,

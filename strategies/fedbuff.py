@@ -69,6 +69,7 @@ class FedBuff(Asynchronous):
         "on_reply", "on_lost", "on_online", "on_timer", "on_message", "schedule", "local_steps", "message", "rounds",
         "views", "metrics", "own_models",
     )  # fmt: skip
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -308,6 +308,7 @@ class FedCompass(Strategy):
 
     publishes_each_update = True  # at first; later, a client may have a waiting update instead
     needs_local_steps = True
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -60,6 +60,7 @@ class FedDF(Synchronous):
     takes_architectures = True
     no_server_reason = "trains the global model by its own steps of Adam"
     no_aggregator_reason = "learns from the model of each client"
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -133,4 +134,4 @@ class FedDF(Synchronous):
             adam.zero_grad()
             torch.autograd.backward(kl_div(student, target, reduction="batchmean", log_target=True))
             adam.step()
-        return x_a.detach().to("cpu", fed.layout.dtype)
+        return x_a.detach().to(fed.layout.device, fed.layout.dtype)

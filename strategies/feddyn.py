@@ -92,6 +92,7 @@ class FedDyn(Synchronous):
 
     no_server_reason = "adds the mean of its clients' past updates to each step"
     terms_of_total = ClientTerms()  # stores nothing, unless `start` replaces it
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -37,6 +37,7 @@ class FedExP(FedAvg):
     """
 
     calls_aggregator = False
+    works_on_any_device = True
 
     def __init__(self, local: LocalSGD | None = None, epsilon: float = 1e-3, **settings: Any) -> None:
         super().__init__(local, **settings)

@@ -50,6 +50,8 @@ class FedFix(Strategy):
         server_lr: eta_g, the server learning rate on the weighted sum.
     """
 
+    works_on_any_device = True
+
     def __init__(
         self,
         local: LocalSGD | None = None,

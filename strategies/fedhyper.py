@@ -108,6 +108,7 @@ class FedHyper(FedAvg):
     """
 
     calls_aggregator = True
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -63,5 +63,7 @@ class FedLC(FedAvg):
         tau: strength of the calibration.
     """
 
+    works_on_any_device = True
+
     def __init__(self, local: LocalSGD | None = None, tau: float = CalibratedSteps.tau, **settings: Any) -> None:
         super().__init__(CalibratedSteps.wrapping(local, tau=tau), **settings)

@@ -58,6 +58,7 @@ class FedNova(FedAvg):
     calls_aggregator = False
     needs_local_steps = True
     _momentum_and_prox_of_round: tuple[float, float] | None = None
+    works_on_any_device = True
 
     def __init__(self, local: LocalSGD | None = None, **settings: Any) -> None:
         super().__init__(local, **settings)

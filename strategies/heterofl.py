@@ -57,6 +57,7 @@ from fedsim import (
     reply_weights,
     share_by_speed,
     weighted_sum,
+    widened,
 )
 from fedsim.strategies.fedavg import FedAvg
 
@@ -77,6 +78,7 @@ class HeteroFL(FedAvg):
 
     calls_aggregator = False
     no_aggregator_reason = "averages each number over the clients that hold it, and has no whole updates"
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -147,7 +149,7 @@ class HeteroFL(FedAvg):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g sum_i w_i M_i Delta_i / sum_i w_i M_i."""
         weights = reply_weights(replies, self.weighting)
-        total, holders = torch.zeros(2, fed.layout.size, dtype=torch.promote_types(fed.layout.dtype, torch.float32))
+        total, holders = widened(fed.layout.zeros()), widened(fed.layout.zeros())
         for reply, weight in zip(replies, weights, strict=True):
             mask = self.mask(fed, reply)
             total.add_(reply["delta"] * mask, alpha=weight)
@@ -164,12 +166,14 @@ class HeteroFL(FedAvg):
         mask = reply["held"].clone()
         for name, part in fed.layout.split(mask).items():
             if name.rpartition(".")[0] == self._output_layer:
-                part[reply["classes"] == 0] = False
+                part.transpose(0, -1).logical_and_(reply["classes"])  # the first axis has the classes
         return mask
 
 
 class FedRolex(HeteroFL):
     """HeteroFL whose units move on by one in each round, so that all are trained equally often."""
+
+    works_on_any_device = True
 
     def kept_units(self, fed: Federation, task: Task, layer: int, width: int, count: int) -> Integers:
         """Return k units from t on, cyclically."""
@@ -178,6 +182,8 @@ class FedRolex(HeteroFL):
 
 class FederatedDropout(HeteroFL):
     """HeteroFL whose clients get random units in each round."""
+
+    works_on_any_device = True
 
     def kept_units(self, fed: Federation, task: Task, layer: int, width: int, count: int) -> Integers:
         """Return k random units."""

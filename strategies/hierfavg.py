@@ -92,6 +92,7 @@ class HierFAVG(Strategy):
     works_at_edges = True
     sends_other_models = True  # y
     no_aggregator_reason = "averages twice, and a few attackers can take over a robust rule of robust rules"
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -28,6 +28,7 @@ class Local(Reference):
     """Every client trains a personal model, and nothing is sent."""
 
     takes_architectures = True
+    works_on_any_device = True
 
     @override
     def vectors_per_client(self, fed: Federation) -> float:

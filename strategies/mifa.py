@@ -41,6 +41,7 @@ class FedVARP(FedAvg):
 
     calls_aggregator = False
     _update_copies = 3  # for the estimate of memory: the update, and its change in double precision
+    works_on_any_device = True
 
     def __init__(self, local: LocalSGD | None = None, weighting: str = "uniform", **settings: Any) -> None:
         super().__init__(local, weighting, **settings)
@@ -56,7 +57,7 @@ class FedVARP(FedAvg):
         self.latest: dict[int, Tensor] = {}
         """G_i of each client that has taken part."""
         # In double precision, because the rounding errors of all updates stay in the sum.
-        self.mean = torch.zeros(fed.layout.size, dtype=torch.float64)
+        self.mean = fed.layout.zeros().double()
         """sum_i p_i G_i."""
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
@@ -94,6 +95,7 @@ class MIFA(FedVARP):
     """
 
     default_sampling = "online"
+    works_on_any_device = True
 
     def __init__(self, local: LocalSGD | None = None, wait: bool = False, **settings: Any) -> None:
         super().__init__(local, **settings)

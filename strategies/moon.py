@@ -86,6 +86,8 @@ class Moon(FedAvg):
         layer: name of the submodule whose output the features are; None takes the input of the head.
     """
 
+    works_on_any_device = True
+
     def __init__(
         self,
         local: LocalSGD | None = None,

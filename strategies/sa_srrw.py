@@ -72,6 +72,7 @@ class SelfRepellentWalk(Strategy):
     sends_to_peers = True
     has_server = False
     no_server_reason = "has no server"
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -102,7 +103,7 @@ class SelfRepellentWalk(Strategy):
 
     def start(self, fed: Federation) -> None:
         """Put the model on a random client X_0, and draw X_1."""
-        self.visits = fed.model.new_full((fed.clients,), 1 / fed.clients)
+        self.visits = fed.model.new_full((fed.clients,), 1 / fed.clients, device="cpu")
         """x_n: how often the model was at each client, ``[N]``; recent visits count more."""
         self.steps = 0
         """n, the number of visits so far."""

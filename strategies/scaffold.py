@@ -107,7 +107,8 @@ class ScaffoldSteps(TrackingSGD):
         elif self.option == "change":
             control = self._control_from_change(ctx, x)
         else:
-            steps = torch.from_numpy(ctx.steps).to(x).clamp_min(1)  # 0 for clients without examples: their c_i stays 0
+            # Clients without examples make no steps, and their c_i stays 0.
+            steps = torch.from_numpy(ctx.steps).to(x, non_blocking=True).clamp_min(1)
             control = self.gradient_sum / steps.unsqueeze(1)
         change = control - ctx.state["control"]
         ctx.state["control"] = control
@@ -116,7 +117,7 @@ class ScaffoldSteps(TrackingSGD):
     def _control_from_change(self, ctx: Context, y: Tensor) -> Tensor:
         """Return c_i - c + (x^t - y_K) / sum_k eta_k, and c_i for a client whose rates were all 0."""
         # Compiled steps do not add up their rates, which are all equal.
-        equal_rates = ctx.lr * torch.from_numpy(ctx.steps).to(y).unsqueeze(1)
+        equal_rates = ctx.lr * torch.from_numpy(ctx.steps).to(y, non_blocking=True).unsqueeze(1)
         rates = torch.where(self.sum_of_step_rates > 0, self.sum_of_step_rates.to(y), equal_rates)
         return ctx.state["control"] - torch.where(rates > 0, ctx.message["control"] + ctx.change(y) / rates, 0)
 
@@ -131,6 +132,7 @@ class Scaffold(FedAvg):
 
     calls_aggregator = False  # a robust rule would not protect c
     terms_of_control = ClientTerms()  # stores nothing, unless `start` replaces it
+    works_on_any_device = True
 
     def __init__(
         self, local: LocalSGD | None = None, option: str = "II", weighting: str = "uniform", **settings: Any

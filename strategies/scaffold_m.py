@@ -89,6 +89,7 @@ class ScaffoldMomentum(Scaffold):
     local_rule: ClassVar[type[ScaffoldMomentumSteps]] = ScaffoldMomentumSteps
     """The rule that wraps the user's ``local``."""
     weights_on_arrival = Scaffold.weights_on_arrival  # delete this if `aggregate` needs more than sums of updates
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -179,6 +180,7 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
 
     no_server_reason = "computes the previous model from its own step"
     local_rule = ScaffoldReducedVarianceSteps
+    works_on_any_device = True
 
     def __init__(
         self,

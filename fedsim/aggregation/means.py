@@ -135,6 +135,8 @@ class Mean(Overridable, Recorded):
     set it for :class:`~fedsim.communication.privacy.PrivateMean`, which must not use the updates of a second draw."""
     _unpublished_means = 0
     """The number of calls, less that of the published models. It shows whether a strategy calls the rule."""
+    works_on_any_device: ClassVar[bool] = True
+    """As in :class:`fedsim.Strategy`: a subclass does not inherit this."""
 
     def check(self, updates: int) -> None:
         """Reject settings that do not fit the number of updates that the strategy usually combines into one model.

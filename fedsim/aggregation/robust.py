@@ -58,10 +58,10 @@ class RobustRule(Mean, ABC):
         if not with_weight or not updates[0].numel():
             return super().__call__(updates, weights, discounts)
         x = torch.stack([updates[i] for i in with_weight]).double()
-        w = torch.tensor([weights[i] for i in with_weight], dtype=torch.float64)
+        w = x.new_tensor([weights[i] for i in with_weight])
         s = torch.ones_like(w)
         if discounts is not None:
-            s = torch.tensor([discounts[i] for i in with_weight], dtype=torch.float64)
+            s = x.new_tensor([discounts[i] for i in with_weight])
         return self.combine(x, w / w.sum(), s).to(updates[0].dtype)
 
     @abstractmethod
@@ -128,6 +128,8 @@ def distances(x: Tensor) -> Tensor:
 class Median(RobustRule):
     """The weighted median of each coordinate, with the weights ``w_i s_i``."""
 
+    works_on_any_device = True
+
     @override
     def combine(self, x: Tensor, w: Tensor, s: Tensor) -> Tensor:
         return weighted_median(x, w * s)
@@ -156,6 +158,8 @@ def weighted_median(x: Tensor, weight: Tensor) -> Tensor:
 
 class TrimmedMean(RuleWithAttackers):
     """The weighted mean of each coordinate without its f lowest and its f highest values."""
+
+    works_on_any_device = True
 
     @override
     def combine(self, x: Tensor, w: Tensor, s: Tensor) -> Tensor:
@@ -191,6 +195,7 @@ class Krum(RuleWithAttackers):
 
     selected: int | None = 1
     other_updates = 3
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -227,11 +232,12 @@ class Bulyan(RuleWithAttackers):
     attackers: int = 1
     updates_per_attacker = 4
     other_updates = 3
+    works_on_any_device = True
 
     @override
     def combine(self, x: Tensor, w: Tensor, s: Tensor) -> Tensor:
         f = self.tolerated(len(x))
-        squares, remaining = distances(x) ** 2, list(range(len(x)))
+        squares, remaining = distances(x).cpu() ** 2, list(range(len(x)))
         selected: list[int] = []
         while len(selected) < max(1, len(x) - 2 * f):
             best = int(krum_scores(squares[remaining][:, remaining], f).argmin())
@@ -259,6 +265,7 @@ class GeometricMedian(RobustRule):
 
     steps: int = 100
     smoothing: float = 1e-6
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         check_int("steps", self.steps, minimum=1, maximum=MOST_ITERATIONS)
@@ -286,6 +293,7 @@ class NeighbourMean(RuleWithAttackers):
     """
 
     next_rule: str = "trimmed_mean"
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -323,6 +331,7 @@ class CentredClipping(RobustRule):
 
     radius: float = 1.0
     steps: int = 1
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         check_number("radius", self.radius, above=0)
@@ -347,6 +356,7 @@ class NormBound(RobustRule):
     """
 
     bound: float = 1.0
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         check_number("bound", self.bound, above=0)
@@ -384,6 +394,7 @@ class Flag(RobustRule):
 
     penalty: float = 0.0
     steps: int = 10
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         check_number("penalty", self.penalty, minimum=0)
@@ -392,10 +403,10 @@ class Flag(RobustRule):
     @override
     def combine(self, x: Tensor, w: Tensor, s: Tensor) -> Tensor:
         # All vectors below are linear combinations of the u_i, and are represented by their n coefficients. So the cost
-        # hardly depends on d.
+        # hardly depends on d, and the iterations are faster in main memory than on a GPU.
         n, norms = len(x), x.norm(dim=1)
         u = x / norms.clamp_min(TINY).unsqueeze(1)
-        products = u @ u.T  # the scalar product of vectors with the coefficients a and b is a^T products b
+        products = (u @ u.T).cpu()  # the scalar product of vectors with the coefficients a and b is a^T products b
         vectors = torch.eye(n, dtype=x.dtype)  # column i has the coefficients of u_i
         if self.penalty:
             i, j = torch.triu_indices(n, n, 1)
@@ -414,6 +425,6 @@ class Flag(RobustRule):
             outside = 1 - (basis.T @ products @ vectors).square().sum(dim=0)  # 1 - ||Y^T v||^2 for each vector v
             # The squares of these are the weights in least squares. 1e-7 avoids a division by 0 for vectors within Y.
             weights = factors * (outside.abs() + 1e-7) ** -0.25
-        mean_products = products @ (w * s * norms)  # u_i^T times the weighted mean
-        projected: Tensor = basis @ (basis.T @ mean_products) @ u
+        mean_products = products @ (w * s * norms).cpu()  # u_i^T times the weighted mean
+        projected: Tensor = (basis @ (basis.T @ mean_products)).to(u.device) @ u
         return projected

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -28,6 +28,9 @@ class PlainStep(Recorded):
     An optimizer may have state, such as a velocity, so each run needs another object. The state is in float32
     or better, also if the model is not.
     """
+
+    works_on_any_device: ClassVar[bool] = True
+    """As in :class:`fedsim.Strategy`: a subclass does not inherit this."""
 
     def __call__(self, step: Tensor) -> Tensor:
         """Return the vector ``[d]`` that is added to the model. Strategies call this once for each new model.
@@ -68,6 +71,8 @@ class Momentum(PlainStep):
             as long as without momentum, so choose a smaller strategy.server_lr.
     """
 
+    works_on_any_device = True
+
     def __init__(self, momentum: float = 0.9) -> None:
         self.momentum = check_number("momentum", momentum, minimum=0, below=1)
         self.velocity: Tensor | float = 0.0
@@ -100,6 +105,8 @@ class NesterovMomentum(PlainStep):
             delay.
         spread: share of the momentum in each of the other N - 1 steps (c in the paper), from 0 to 1 / N.
     """
+
+    works_on_any_device = True
 
     def __init__(self, momentum: float = 0.9, window: int = 1, spread: float = 0.0) -> None:
         self.momentum = check_number("momentum", momentum, minimum=0, below=1)
@@ -142,6 +149,8 @@ class Adagrad(PlainStep):
         tau: added to the root of v. The smaller it is, the more the learning rates of the parameters differ.
     """
 
+    works_on_any_device = True
+
     def __init__(self, lr: float = 0.03, beta1: float = 0.0, tau: float = 1e-3) -> None:
         self.lr = check_number("lr", lr, above=0)
         self.beta1 = check_number("beta1", beta1, minimum=0, below=1)
@@ -180,6 +189,8 @@ class Adam(Adagrad):
         tau: added to the root of v. The smaller it is, the more the learning rates of the parameters differ.
     """
 
+    works_on_any_device = True
+
     def __init__(self, lr: float = 0.01, beta1: float = 0.9, beta2: float = 0.99, tau: float = 1e-3) -> None:
         super().__init__(lr, beta1, tau)
         self.beta2 = check_number("beta2", beta2, minimum=0, below=1)
@@ -195,6 +206,8 @@ class Yogi(Adam):
     As :class:`Adam`, but with ``v <- v - (1 - beta2) step^2 sign(v - step^2)``, so that ``v`` changes by at most
     ``step^2``. With FedAvg this is FedYogi.
     """
+
+    works_on_any_device = True
 
     @override
     def second_moment(self, v: Tensor, square: Tensor) -> Tensor:

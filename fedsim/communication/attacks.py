@@ -83,6 +83,8 @@ class Attack(Overridable, Recorded):
     """Whether the attackers see honest updates."""
     simulated_only: ClassVar[bool] = False
     """Whether the attack needs information that the clients of a deployment do not have."""
+    works_on_any_device: ClassVar[bool] = True
+    """As in :class:`fedsim.Strategy`: a subclass does not inherit this."""
 
     def __post_init__(self) -> None:
         check_number("share", self.share, minimum=0, maximum=1)
@@ -153,6 +155,8 @@ class LabelFlip(Attack):
     With several labels for each example, every label is reversed.
     """
 
+    works_on_any_device = True
+
     @override
     def poison(self, problem: Problem, attackers: NDArray[np.int64]) -> None:
         problem.change_examples(
@@ -180,6 +184,7 @@ class Backdoor(Attack):
     poisoned: float = 0.5
     size: int = 4
     boost: float = 1.0
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -263,6 +268,7 @@ class SignFlip(Attack):
     """
 
     factor: float = 1.0
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -278,6 +284,7 @@ class Scale(SignFlip):
     """Sends the update times ``factor``."""
 
     factor: float = 10.0
+    works_on_any_device = True
 
     @override
     def change(self, seen: Seen) -> Tensor:
@@ -293,6 +300,7 @@ class Noise(Attack):
     """
 
     deviation: float = 1.0
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -300,7 +308,7 @@ class Noise(Attack):
 
     @override
     def change(self, seen: Seen) -> Tensor:
-        return self.deviation * torch.from_numpy(seen.draw.normal(len(seen.trained))).to(seen.trained.dtype)
+        return self.deviation * torch.from_numpy(seen.draw.normal(len(seen.trained))).to(seen.trained)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -309,6 +317,7 @@ class FreeRider(Noise):
 
     deviation: float = 0.0
     simulated_only = True
+    works_on_any_device = True
 
     @override
     def change(self, seen: Seen) -> Tensor:
@@ -347,6 +356,7 @@ class Alie(_Collusion):
     """
 
     z: float | None = None
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -390,6 +400,7 @@ class InnerProduct(_Collusion):
     """
 
     factor: float = 0.1
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -413,6 +424,7 @@ class MinMax(_Collusion):
     """
 
     direction: str = "deviation"
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -446,6 +458,8 @@ class Mimic(_Collusion):
 
     Source: Karimireddy, He and Jaggi 2022 (arXiv 2006.09365).
     """
+
+    works_on_any_device = True
 
     @override
     def craft(self, seen: Seen) -> Tensor:

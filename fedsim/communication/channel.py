@@ -132,6 +132,10 @@ class Channel:
         if self.compression.active:
             self.vector_bytes = self.compression.nbytes(layout) + layout.statistics * layout.dtype.itemsize
 
+    def move(self, layout: Layout) -> None:
+        """Take the same layout on another device, before the first message."""
+        self.layout, self.last_step = layout, self.last_step.to(layout.device)
+
     def resized(self, layout: Layout) -> Channel:
         """Return a shallow copy for the vectors of another model. It counts releases in the same accountant."""
         other = copy.copy(self)
@@ -343,7 +347,7 @@ class Channel:
     def _with_feedback(self, client: int, earlier_tasks: int, name: str, x: Tensor) -> Compressed:
         """Correct a client's vector ``x [d]`` by its feedback vector, compress it, and update the feedback vector."""
         vectors = self.feedback_vectors.setdefault(client, {})
-        feedback = tensor_of(vectors[name]) if name in vectors else torch.zeros_like(x)
+        feedback = tensor_of(vectors[name]).to(x.device) if name in vectors else torch.zeros_like(x)
         key = f"compression of {name}", client, earlier_tasks
         if self.compression.feedback == "difference":
             message, change = self._compress(x - feedback, *key)

@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import prod
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -43,6 +43,7 @@ from fedsim.core.checks import check_bool, check_choice, check_int, check_number
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.core.settings.arguments import Recorded
+from fedsim.core.tensors.device_copies import moved
 from fedsim.core.user_code.introspection import Overridable
 from fedsim.core.vectors import Layout
 
@@ -103,6 +104,8 @@ class Compression(Overridable, Recorded):
     per: str = "model"
     feedback: str = "error"
     consensus: float = 0.2
+    works_on_any_device: ClassVar[bool] = True
+    """As in :class:`fedsim.Strategy`: a subclass does not inherit this."""
 
     def __post_init__(self) -> None:
         check_choice("direction", self.direction, ("up", "down", "both"))
@@ -195,6 +198,7 @@ class TopK(Compression):
     """
 
     share: float = 0.01
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -206,7 +210,7 @@ class TopK(Compression):
         positions = x.abs().topk(count, sorted=False).indices.sort().values
         values = Part(x[positions], x.element_size() * 8)
         if len(x) < 32 * count:
-            return [values, Part(torch.zeros(len(x), dtype=torch.uint8).index_fill_(0, positions, 1), 1)]
+            return [values, Part(x.new_zeros(len(x), dtype=torch.uint8).index_fill_(0, positions, 1), 1)]
         return [values, Part(positions.int(), 32)]
 
     @override
@@ -230,6 +234,7 @@ class RandomK(Compression):
 
     share: float = 0.01
     unbiased: bool = False
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -244,12 +249,12 @@ class RandomK(Compression):
                 "errors grow from message to message; with SCAFFOLD and its like, leave it out"
             )
 
-    def _positions(self, draw: Draw, size: int) -> Tensor:
-        return torch.from_numpy(np.sort(draw.choice(size, _count(self.share, size))))
+    def _positions(self, draw: Draw, size: int, device: torch.device) -> Tensor:
+        return moved(torch.from_numpy(np.sort(draw.choice(size, _count(self.share, size)))), device)
 
     @override
     def encode(self, x: Tensor, draw: Draw) -> Message:
-        values = x[self._positions(draw, len(x))]
+        values = x[self._positions(draw, len(x), x.device)]
         if self.unbiased:
             values = values * (len(x) / max(len(values), 1))
         seed = torch.from_numpy(np.array([draw.key], dtype=np.uint64).view(np.int64))
@@ -258,7 +263,7 @@ class RandomK(Compression):
     @override
     def decode(self, parts: Sequence[Part], size: int) -> Tensor:
         values, seed = (part.values for part in parts)
-        positions = self._positions(Draw(int(seed.numpy().view(np.uint64)[0])), size)
+        positions = self._positions(Draw(int(seed.numpy().view(np.uint64)[0])), size, values.device)
         return values.new_zeros(size).index_copy_(0, positions, values)
 
 
@@ -281,6 +286,7 @@ class QSGD(Compression):
     feedback: str = field(default="none", kw_only=True)
     bits: int = 4
     bucket: int = 512
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -311,7 +317,7 @@ class QSGD(Compression):
         norms = buckets.norm(dim=1).clamp_max(torch.finfo(x.dtype).max).to(x.dtype)
         norm_of_each = self._norm_of_each(norms, len(x)).double().clamp_min(1e-300)  # 0 in a bucket of zeros
         exact_levels = x.abs().double() * self._highest_level / norm_of_each
-        is_rounded_up = torch.from_numpy(draw.uniform(len(x))) < exact_levels - exact_levels.floor()
+        is_rounded_up = moved(torch.from_numpy(draw.uniform(len(x))), x.device) < exact_levels - exact_levels.floor()
         levels = (exact_levels.floor() + is_rounded_up).clamp_max(self._highest_level).int()
         return [Part(2 * levels + (x < 0), self.bits), Part(norms, x.element_size() * 8)]  # the last bit is the sign
 
@@ -333,6 +339,8 @@ class Sign(Compression):
 
     Error: ``||C(x) - x||^2 = ||x||^2 - ||x||_1^2 / d``. Source: EF-SignSGD (arXiv 1901.09847).
     """
+
+    works_on_any_device = True
 
     @override
     def encode(self, x: Tensor, draw: Draw) -> Message:
@@ -356,11 +364,12 @@ class NaturalCompression(Compression):
     """
 
     feedback: str = field(default="none", kw_only=True)
+    works_on_any_device = True
 
     @override
     def encode(self, x: Tensor, draw: Draw) -> Message:
         mantissa, exponent = torch.frexp(x.abs().double())  # |x| = mantissa * 2^exponent, 0.5 <= mantissa < 1
-        up = torch.from_numpy(draw.uniform(len(x))) < 2 * mantissa - 1
+        up = moved(torch.from_numpy(draw.uniform(len(x))), x.device) < 2 * mantissa - 1
         power = (exponent - 1 + up).clamp_max(127)
         code = torch.where((x == 0) | (power < -126), 0, power + 127)  # 1 to 254; 0 stands for the number 0
         return [Part((2 * code + (x < 0)).int(), 9)]
@@ -383,6 +392,7 @@ class Half(Compression):
 
     feedback: str = field(default="none", kw_only=True)
     dtype: str = "float16"
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -404,6 +414,7 @@ class Int8(Compression):
     """Sends each number with 8 bits: rounded to the nearest multiple of ``max |x| / 127``, which is sent in full."""
 
     feedback: str = field(default="none", kw_only=True)
+    works_on_any_device = True
 
     @override
     def encode(self, x: Tensor, draw: Draw) -> Message:

@@ -46,7 +46,7 @@ import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -138,6 +138,9 @@ def smallest_noise(epsilon_with: Callable[[float], float], target: float, key: s
 class Privacy(Overridable, Recorded):
     """No protection. Base class of the privacy mechanisms."""
 
+    works_on_any_device: ClassVar[bool] = True
+    """As in :class:`fedsim.Strategy`: a subclass does not inherit this."""
+
     @property
     def active(self) -> bool:
         """Whether updates are protected."""
@@ -176,6 +179,7 @@ class GaussianNoise(Privacy):
     neighbours: str = "add_remove"
     epsilon: float | None = None
     correlation: float = 0.0
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         check_choice("noise_by", self.noise_by, ("server", "client"))
@@ -227,7 +231,7 @@ class GaussianNoise(Privacy):
         protected = dict(update)
         for name, each in vectors.items():
             drawn = randomness(f"private {name}", client, earlier_tasks).normal(tuple(each.shape))
-            noise = self.noise_multiplier * self.clip * torch.from_numpy(np.asarray(drawn))
+            noise = self.noise_multiplier * self.clip * torch.from_numpy(np.asarray(drawn)).to(each.device)
             protected[name] = (factor * each + noise).to(update[name].dtype)
         return protected
 
@@ -263,6 +267,7 @@ class PrivateMean(Mean):
     _chosen: tuple[float, float] | None = None
     _carried: tuple[int, Tensor] | None = None
     """After a deployment has restarted with a new seed: ``calls`` at that time, and ``N`` of the model before."""
+    works_on_any_device = True
 
     def __init_subclass__(cls, **options: Any) -> None:
         # A model without the noise would make epsilon false, so the calls of a user's rule are checked, too.
@@ -329,7 +334,7 @@ class PrivateMean(Mean):
         drawn = self.randomness("private mean", self.calls).normal(len(total))
         if self.privacy.correlation:
             drawn -= self.privacy.correlation * self.last_noise(len(total)).numpy()
-        total += self._noise[0] * self.clip * torch.from_numpy(drawn)
+        total += self._noise[0] * self.clip * torch.from_numpy(drawn).to(total.device)
         if self.privacy.quantile is not None:
             self._adapt_clip(balance, self.privacy.quantile)
         self.calls += 1

@@ -16,6 +16,8 @@ from torch import Tensor
 from fedsim.core.checks import check_path
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 
+CPU = torch.device("cpu")
+
 
 @dataclass(frozen=True)
 class Layout:
@@ -27,6 +29,8 @@ class Layout:
         dtype: type of the numbers in the vector.
         declared_bytes: size of one vector in a message, in bytes; default: its size in memory. Problems without
             training have empty vectors, and declare the size of the model whose transfer they simulate.
+        device: where :meth:`zeros` puts its vectors. In ``fed.layout``, this is the server's device from the strategy's
+            ``start`` on.
     """
 
     names: tuple[str, ...]
@@ -36,6 +40,7 @@ class Layout:
     statistics: int = 0
     """Number of items at the end that are running statistics. Forward passes in training change these items, while
     gradient steps do not."""
+    device: torch.device = field(default=CPU, kw_only=True, compare=False, repr=False)
     size: int = field(init=False)
     """Number of items of the vector, called ``d`` in shapes."""
 
@@ -69,7 +74,7 @@ class Layout:
 
     def zeros(self) -> Tensor:
         """Return a new vector ``[size]`` of zeros."""
-        return torch.zeros(self.size, dtype=self.dtype)
+        return torch.zeros(self.size, dtype=self.dtype, device=self.device)
 
     def split(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the named tensors as views of ``vector [size]``, so that a change of a tensor changes the vector."""
@@ -107,14 +112,21 @@ def is_aligned(stack: Tensor) -> bool:
 BLOCK_COLUMNS = 768
 """Width of :func:`column_blocks`. The blocks of 100 models fit into the processor's cache."""
 
+GPU_BLOCK = 2**25
+"""Number of items in such a block on a GPU, where each operation must be large."""
 
-def column_blocks(stack: Tensor) -> tuple[Tensor, ...]:
+
+def column_blocks(stack: Tensor, rows: int | None = None) -> tuple[Tensor, ...]:
     """Return views of the columns of ``stack [n, d]``, for operations that would otherwise copy the whole stack.
 
     torch sums the columns that do not fill its registers in another order. So that these are the same columns as in the
-    whole stack, the width is a multiple of 256, and the last block includes the rest.
+    whole stack, the width is a multiple of 256, and the last block includes the rest. With ``rows``, the blocks have
+    the columns of those of a stack ``[rows, d]``.
     """
-    return stack.tensor_split(list(range(BLOCK_COLUMNS, stack.shape[1] - BLOCK_COLUMNS + 1, BLOCK_COLUMNS)), dim=1)
+    width = BLOCK_COLUMNS
+    if not stack.is_cpu:
+        width *= max(1, GPU_BLOCK // (BLOCK_COLUMNS * max(1, rows or len(stack))))
+    return stack.tensor_split(list(range(width, stack.shape[1] - width + 1, width)), dim=1)
 
 
 # ---- arithmetic ----------------------------------------------------------------------------------------
@@ -280,14 +292,16 @@ def same_values(one: Tensor, other: Tensor) -> bool:
 
 
 def same_bits(one: Tensor, other: Tensor) -> bool:
-    """Return whether two dense tensors in main memory have the same type, shape and bits; False for other tensors.
+    """Return whether two dense tensors on one device have the same type, shape and bits; False for other tensors.
 
     ``torch.equal`` takes several times as long as a copy, and does not distinguish -0.0 from 0.0.
     """
-    is_dense = one.is_cpu and other.is_cpu and one.layout is other.layout is torch.strided
+    is_dense = one.device == other.device and one.layout is other.layout is torch.strided
     if not is_dense or one.dtype != other.dtype or one.shape != other.shape:
         return False
     one, other = one.contiguous(), other.contiguous()
+    if not one.is_cpu:
+        return torch.equal(one.view(-1).view(torch.uint8), other.view(-1).view(torch.uint8))
     return not _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)
 
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import warn_once
+from fedsim.core.tensors.device_copies import moved
 from fedsim.core.vectors import Layout
 
 PRIVATE = "private_part"
@@ -156,7 +157,7 @@ class Sharing:
         converted = dict(tensors)
         for name, tensor in tensors.items():
             if tensor.shape[-1:] == (self.parameter_count,):
-                shared_statistics = statistics[self._shared_statistics].to(tensor)
+                shared_statistics = statistics[moved(self._shared_statistics, statistics.device)].to(tensor)
                 last = shared_statistics.expand(*tensor.shape[:-1], -1)
                 parts = [tensor[..., place] for place, _ in self._shared_parameters()]
                 converted[name] = torch.cat((*parts, last), dim=-1)

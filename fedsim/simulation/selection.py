@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,6 +42,8 @@ class Selection(Overridable, Recorded):
     """Whether :meth:`choose` uses losses of clients, which deployments do not have."""
     needs_durations: bool = False
     """Whether :meth:`choose` uses the expected durations of tasks."""
+    works_on_any_device: ClassVar[bool] = True
+    """As in :class:`fedsim.Strategy`: a subclass does not inherit this."""
 
     def prepare(self, sim: RunState) -> None:
         """Check that the selection is possible in a run; called before the run writes any file.
@@ -95,6 +98,7 @@ class PowerOfChoice(Selection):
     ratio: float = 2.0
 
     reads_losses = True
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         self.ratio = check_number("ratio", self.ratio, minimum=1)
@@ -115,6 +119,7 @@ class Fastest(Selection):
     """
 
     needs_durations = True
+    works_on_any_device = True
 
     @override
     def choose(self, sim: RunState, idle: Integers, k: int) -> Integers:
@@ -158,6 +163,7 @@ class Oort(Selection):
     fast_share: float = 0.3
 
     reads_losses = needs_durations = True
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         self.penalty = check_number("penalty", self.penalty, minimum=0)
@@ -261,6 +267,7 @@ class ClientCurriculum(Selection):
     pacing: str = Pacing.pacing
     full_after: float = Pacing.full_after
     first_share: float = Pacing.first_share
+    works_on_any_device = True
 
     def __post_init__(self) -> None:
         self.rounds = check_int("rounds", self.rounds)

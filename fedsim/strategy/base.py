@@ -66,6 +66,10 @@ class Strategy(Overridable, Recorded):
     """True if ``aggregate`` or ``on_reply`` of this class calls ``self.aggregator``; False rejects all rules but the
     mean. If a subclass overrides one of these methods, the run checks that it still calls the aggregator. For noise
     by the server, the subclass must also state this again."""
+    works_on_any_device: ClassVar[bool] = False
+    """True if the code of this class also works with tensors on a GPU: it creates its own in :meth:`start` or later, on
+    ``fed.layout.device``, and calls ``.cpu()`` before ``.numpy()``. With the inline pool, the model, the updates and
+    the clients' states then stay on the GPU. A subclass does not inherit this, and must state it again."""
     all_clients_participate: ClassVar[bool] = False
     """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
     publishes_each_update: ClassVar[bool] = False

@@ -15,6 +15,7 @@ from fedsim.aggregation import only_uniform
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_choice
 from fedsim.core.errors import ConfigError, SimulationError, warn_once
+from fedsim.core.tensors.device_copies import moved
 from fedsim.core.user_code.shortcuts import Override, ending_override
 from fedsim.federation import Federation, Reply
 from fedsim.strategy.base import Strategy
@@ -220,7 +221,7 @@ class Peers(Strategy):
         fed._dispatch_without_copy(clients, self.models)
         if _copies_only_online_peers(self, fed) and not fed.online.all():
             self._online_peers = np.flatnonzero(fed.online)
-            self._trained_peer_models = self.models.index_select(0, torch.from_numpy(self._online_peers))
+            self._trained_peer_models = self.models.index_select(0, _rows(self._online_peers, self.models))
         elif not self.redefines(Peers, "schedule"):  # another schedule reads the replies
             self._trained_peer_models = self.models.clone()
 
@@ -274,7 +275,7 @@ class Peers(Strategy):
                 f"complete, and pass only the models [{fed.clients}, {fed.layout.size}] to super().complete"
             )
         if self._online_peers is not None:
-            models = self.models.index_copy_(0, torch.from_numpy(self._online_peers), models)
+            models = self.models.index_copy_(0, _rows(self._online_peers, models), models)
             self._online_peers = None
         self.models = models
         self.in_round = False
@@ -353,6 +354,10 @@ def _count_start(strategy: Peers, fed: Federation) -> None:
     # If `mix` holds the round, it was only called again because the subclass has reset `mixing` on purpose.
     if strategy._round_starts > 1 and not strategy.mixing:
         warn_once(text)
+
+
+def _rows(peers: NDArray[np.int64], models: Tensor) -> Tensor:
+    return moved(torch.from_numpy(peers), models.device)
 
 
 def _avoids_copies(strategy: Peers, fed: Federation) -> bool:

@@ -2,3 +2,6 @@
 
 GPU_KEYS = ("gpu", "cuda", "cudnn")
 """The keys of :func:`fedsim.core.tensors.gpu.gpu_identity`."""
+
+SERVER_DEVICE = "server"
+"""The key in ``execution`` with the kind of the server's device, unless that is the CPU."""

@@ -1,4 +1,4 @@
-"""Keeps tensors in memory up to a budget, and further ones in files.
+"""Keeps tensors on a GPU while it has room, then in main memory up to a budget, and further ones in files.
 
 A file is written once and never changed, so checkpoints can refer to it by name instead of containing its tensor. It
 has the bytes of one tensor, followed by their CRC-32.
@@ -24,6 +24,7 @@ from torch import Tensor
 
 from fedsim.core.disk.files import open_plain, shown, write_new
 from fedsim.core.errors import SimulationError, error_text
+from fedsim.core.tensors.gpu_memory import DeviceShare
 
 FILE_NAME = re.compile(r"state-[0-9a-f]{32}")
 
@@ -51,7 +52,7 @@ class KeptTensor:
             raise ValueError(f"{name!r} is not the name of a client's state")
         self.folder, self.name, self.shape, self.dtype = folder, name, shape, dtype
         self.tensor: Tensor | None = None
-        """The tensor, if it is in memory."""
+        """The tensor, if it is in main memory or on a GPU."""
         self.has_file = True
         self.deletion: weakref.finalize[Any, Any] | None = None
         """Deletes the file together with this object; None if a checkpoint refers to the file."""
@@ -65,7 +66,7 @@ class KeptTensor:
         """Write the file, unless it exists; raises OSError."""
         if not self.has_file:
             assert self.tensor is not None
-            content = _bytes_of(self.tensor.contiguous())
+            content = _bytes_of(self.tensor.contiguous().cpu())
             self.path.parent.mkdir(exist_ok=True)
             write_new(self.path, [content, zlib.crc32(content).to_bytes(CHECKSUM_BYTES)])
             self.has_file = True
@@ -118,14 +119,16 @@ class MemoryBudget:
     Clients are drawn at random, so moving the least recently used tensors to the disk would save no reads.
 
     Args:
-        limit: bytes of all tensors in memory.
+        limit: bytes of all tensors in main memory.
         folder: where files are written; None for a temporary folder.
+        gpu: the device on which tensors stay while it has room; None moves all to main memory.
     """
 
-    def __init__(self, limit: float, folder: Path | None) -> None:
+    def __init__(self, limit: float, folder: Path | None, gpu: torch.device | None = None) -> None:
         self.limit = limit
+        self._on_gpu = None if gpu is None else DeviceShare(gpu)
         self.used = 0
-        """Bytes of the tensors in memory."""
+        """Bytes of the tensors in main memory."""
         self.added = 0
         """Bytes of all tensors that were ever added."""
         self.has_files = False
@@ -148,6 +151,10 @@ class MemoryBudget:
         kept = KeptTensor(self._folder, f"state-{secrets.token_hex(16)}", tuple(tensor.shape), tensor.dtype)
         kept.tensor, kept.has_file = tensor, False
         self.added += tensor.nbytes
+        if self._on_gpu is not None and not tensor.is_cpu and self._on_gpu.admit(tensor.nbytes):
+            weakref.finalize(kept, self._on_gpu.release, tensor.nbytes)
+            return kept
+        kept.tensor = tensor.cpu()
         if self.used + tensor.nbytes <= self.limit:
             self._count(tensor.nbytes)
             weakref.finalize(kept, self._count, -tensor.nbytes)
@@ -165,6 +172,11 @@ class MemoryBudget:
                     ) from error
         kept.tensor, kept.deletion = None, weakref.finalize(kept, _delete, kept.path, os.getpid())
         return kept
+
+    @property
+    def outside_files(self) -> int:
+        """Bytes of the tensors in main memory and on the GPU."""
+        return self.used + (0 if self._on_gpu is None else self._on_gpu.used)
 
     def _count(self, change: int) -> None:
         self.used += change

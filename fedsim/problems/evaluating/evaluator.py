@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
+from fedsim.core.tensors.device_copies import Uploads
 from fedsim.core.tensors.gpu import DEFAULT_FLAGS, GpuFlags
 from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.gradients.winograd import LayerShape, is_plain_3x3
@@ -52,6 +53,7 @@ class Assistance:
         is_thread_safe: whether the user has stated that the module is safe for threads.
         copies: for a module, its copies for other threads; None if it must stay on one thread.
         flags: the pool's settings for a GPU.
+        uploads: by the name of a set, what keeps its inputs on the GPU; None if they are too large.
     """
 
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
@@ -62,6 +64,7 @@ class Assistance:
     is_thread_safe: bool = False
     copies: dict[Any, list[Any] | None] = field(default_factory=dict)
     flags: GpuFlags = DEFAULT_FLAGS
+    uploads: dict[str, Uploads | None] = field(default_factory=dict)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Assistance, (self.kernel,)  # threads, workers and devices belong to one process

@@ -44,6 +44,8 @@ def watching_gpu(sim: Simulation) -> Iterator[None]:
         if sim.pool.device != "cpu":
             forget_shown_warnings()
             stack.enter_context(on_alert(partial(sim.note_case, NOT_DETERMINISTIC)))
+        remedy = "lower cohort or clients, or take pool=ray, whose server runs in main memory"
+        stack.enter_context(needing_memory(sim.layout.device, "the server's vectors", remedy))
         if isinstance(examples := sim.examples_at_server, ExamplesAtServer):
             # Backward passes and optimizers run in the strategy's code, so only the whole run contains them.
             remedy = (

@@ -24,7 +24,7 @@ from fedsim.simulation import ClientStates
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.tasks.large_models import large_bytes, sums_on_arrival
-from fedsim.strategy import Peers, Synchronous
+from fedsim.strategy import Peers, Strategy, Synchronous
 from fedsim.strategy.base import stated_allowance
 
 LARGE_MEMORY = 2e9
@@ -79,6 +79,17 @@ class Kept(NamedTuple):
 def estimated_bytes(sim: Simulation) -> float:
     """Return the memory that a run will probably need at its peak without a budget for the clients' state."""
     return sum(each.bytes for each in _needs(sim, _kept(sim, None)))
+
+
+def server_bytes(sim: Simulation) -> float:
+    """Return the memory that the server of a run will probably need on a GPU, without the clients' state."""
+    strategy, kept = sim.strategy, _kept(sim, None)
+    peers_or_clients = kept.clients if strategy.has_server else sim.clients
+    in_flight = 0
+    if strategy.redefines(Strategy, "message") or not isinstance(strategy, Synchronous | Peers):
+        in_flight = _in_flight(sim) * _update_bytes(sim)  # a task has its own message, or its update is not due yet
+    of_server = SERVER_VECTORS * _vector_bytes(sim) + _updates(sim).bytes + _versions(sim).bytes
+    return of_server + peers_or_clients * kept.at_server + in_flight
 
 
 def check_memory(sim: Simulation, budget: float | None = None, has_folder: bool = True) -> None:

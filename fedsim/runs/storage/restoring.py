@@ -31,7 +31,7 @@ def checkpoint_folder(path: Path, sim: Simulation) -> CheckpointFolder:
     model = GivenModel(sim.problem, sim.pool)
     layers = {type(each): each for module in model.modules.values() for each in module.modules()}
     components += [each for kind, each in layers.items() if is_users(kind)]
-    folder = CheckpointFolder(path / "checkpoint", shared, components)
+    folder = CheckpointFolder(path / "checkpoint", shared, components, sim.layout.device)
     if strategy.no_checkpoint_reason is None:
         saved = {"strategy": strategy, "selection": sim.selection, "availability": system.availability}
         folder.note_given(saved, model, {"privacy": sim.channel.privacy})

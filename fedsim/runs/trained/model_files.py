@@ -32,6 +32,7 @@ COPIED_BYTES = 2**24
 
 def write_model(path: Path, problem: Problem, model: Tensor, frozen_sha256: str | None = None) -> None:
     """Write a model ``[d]`` as a safetensors file, atomically. A file without frozen weights gets their hash."""
+    model = model.cpu()
     module = problem.loaded_module(model)
     lacks_frozen = frozen_sha256 is not None and module is not None and is_huggingface(module)
     metadata = {FROZEN_HASH: frozen_sha256} if lacks_frozen else {}
@@ -90,6 +91,7 @@ def _dtype_name(dtype: torch.dtype) -> str:
 
 def final_tensors(problem: Problem, model: Tensor, file: Path | None) -> dict[str, Tensor]:
     """Return the tensors of a model ``[d]`` for the result of a run, given the file to which it was written, if any."""
+    model = model.cpu()
     module = problem.loaded_module(model)
     frozen = {} if module is None or is_huggingface(module) else frozen_parameters(module)
     if file is not None and sum(each.nbytes for each in frozen.values()) > COPIED_BYTES:
@@ -110,7 +112,7 @@ def write_pretrained(folder: Path, problem: Problem, model: Tensor, twin: Path |
     """
     from safetensors import SafetensorError
 
-    module = problem.loaded_module(model)
+    module = problem.loaded_module(model.cpu())
     if module is None or not is_huggingface(module):
         return
     saved: Any = copy_module(module, share_frozen=True)

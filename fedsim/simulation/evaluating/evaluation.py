@@ -360,7 +360,7 @@ class Evaluation:
         digest = hashlib.sha256()  # views other than the current model may change without a server step
         for name, view in views.items():
             digest.update(f"{name}{view.shape}".encode())
-            if not view.equal(self.sim.current):
+            if not view.to(self.sim.current.device).equal(self.sim.current):
                 digest.update(view.detach().cpu().contiguous().view(torch.uint8).numpy().data)
         return digest.hexdigest(), self.sim.version
 
@@ -449,7 +449,9 @@ class Evaluation:
         """Return the evaluated model ``[d]`` as a tensor that never changes, if possible without a copy."""
         current = self.sim.current
         model = views.get("global", current)
-        return current if model.ndim == 2 or model.equal(current) else model.detach().to(current, copy=True)
+        if model.ndim == 2 or model.to(current.device).equal(current):
+            return current
+        return model.detach().to(current, copy=True)
 
 
 def _may_be_asynchronous(strategy: Strategy) -> bool:
@@ -591,6 +593,6 @@ def consensus(models: Tensor) -> float:
     # torch converts its whole input to float64 before it takes a mean. Results are written to existing vectors: small
     # new ones between the large temporary ones would keep the heap from using these again.
     mean, scratch = (models.new_empty(models.shape[1], dtype=torch.float64) for _ in range(2))
-    for block, part in zip(column_blocks(models), column_blocks(mean[None]), strict=True):
+    for block, part in zip(column_blocks(models), column_blocks(mean[None], len(models)), strict=True):
         part.copy_(block.mean(dim=0, dtype=torch.float64))
     return float(sum(scratch.copy_(each).sub_(mean).square_().sum() for each in models) / len(models))

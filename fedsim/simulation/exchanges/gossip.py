@@ -24,6 +24,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
+from fedsim.core.tensors.device_copies import moved
 from fedsim.federation import Gossip
 from fedsim.simulation.state.run_state import RunState
 from fedsim.topology import Ring, has_unit_columns, mix, mix_with_variance, rounds_all_columns_alike
@@ -38,10 +39,10 @@ def overwrites(sim: RunState) -> bool:
 
 
 def one_matrix(given: Any) -> Tensor:
-    """Return the mixing matrix of a step as a tensor."""
+    """Return the mixing matrix of a step as a tensor in main memory, where its messages are planned."""
     if isinstance(given, (tuple, list)) and any(getattr(each, "ndim", None) == 2 for each in given):
         raise ValueError("exchange mixes all parts with one matrix; start a step for each matrix")
-    return torch.as_tensor(given)
+    return torch.as_tensor(given).cpu()
 
 
 def checked_tensors(
@@ -176,7 +177,7 @@ def step_result(tensors: dict[str, Tensor], clients: int) -> Any:
     """Return what ``on_exchange`` gets, a tensor or a tuple, given ``Transfer.tensors``."""
     mixed = [x for name, x in tensors.items() if name != "rows"]
     if "rows" in tensors:
-        mixed = [x.new_zeros(clients, *x.shape[1:]).index_copy_(0, tensors["rows"], x) for x in mixed]
+        mixed = [x.new_zeros(clients, *x.shape[1:]).index_copy_(0, moved(tensors["rows"], x.device), x) for x in mixed]
     if "mixed" in tensors:
         return mixed[0]
     return tuple(mixed)
@@ -192,7 +193,7 @@ def _mix_online(
     weights = weights.coalesce() if weights.is_sparse else weights
     if len(rows) == len(models):
         return mixing(weights, models, in_place=in_place)
-    result = models if in_place else models.clone()
+    result, rows = models if in_place else models.clone(), moved(rows, models.device)
     return result.index_copy_(0, rows, mixing(weights, models[rows], in_place=in_place)) if len(rows) else result
 
 

@@ -27,6 +27,7 @@ from fedsim.communication import message_bytes
 from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import LONGEST, NS, Phase, to_ns
 from fedsim.core.records.log import LINK_COLUMNS, Log
+from fedsim.core.tensors.device_copies import moved
 from fedsim.devices.shared_link import Flow, SharedLink
 from fedsim.federation import SERVER, Gossip
 from fedsim.simulation.accounts.base import AccountedRun
@@ -152,7 +153,7 @@ class Links:
         rows = torch.from_numpy(np.unique(sparse.indices()[0].numpy()))
         if len(rows) < sim.clients == given and not sim.channel.compression.active:
             # The other rows are 0. With them, many exchanges between pairs of peers would fill the memory.
-            tensors = {name: mixed[rows] for name, mixed in tensors.items()} | {"rows": rows}
+            tensors = {name: mixed[moved(rows, mixed.device)] for name, mixed in tensors.items()} | {"rows": rows}
         nbytes = sum(tensor_bytes(sim, tensor) for tensor in sent.values())
         late, duration = self._between_clients(src, dst, nbytes)
         transfer = Transfer(

@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import TypeVar
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from typing_extensions import override
@@ -23,7 +24,7 @@ from fedsim.core.event_queue import NS, EventQueue
 from fedsim.core.randomness import Randomness
 from fedsim.core.records.special_cases import NOT_DETERMINISTIC
 from fedsim.core.tensors.budget import MemoryBudget, OnDemand, loaded, tensor_of
-from fedsim.core.vectors import Layout
+from fedsim.core.vectors import CPU, Layout
 from fedsim.devices import System
 from fedsim.federation import Federation, ServerExamples
 from fedsim.pool import Pool
@@ -143,7 +144,7 @@ class RunState(Federation):
         if not (self.version and self.layout.statistics):
             return self.current
         if self._last_measured is None or self._last_measured[0] is not self.current:
-            self._last_measured = self.current, self._measure(self.current)
+            self._last_measured = self.current, self._measure(self.current.cpu()).to(self.current.device)
         return self._last_measured[1]
 
     @cached_property
@@ -152,7 +153,7 @@ class RunState(Federation):
 
     @override
     def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
-        return self.problem.network(x)
+        return self.problem.network(x.cpu())
 
     @abstractmethod
     def bytes_moved(self) -> tuple[int, int]:
@@ -244,6 +245,13 @@ class ClientStates:
         self.waiting = WaitingStates()
         self.budget: MemoryBudget | None = None
         """Moves new states to the disk if they do not fit; None keeps all in memory."""
+        self.device = CPU
+        """The server's device. A stored tensor is in main memory instead if the budget has put it there."""
+
+    def move(self, device: torch.device) -> None:
+        """Take another device for the server, before the first task. Local rules still get the CPU's layout."""
+        self.device = device
+        vars(self).pop("initial", None)
 
     def of(self, client: int) -> State:
         """Return the state from which the next task of a client starts: that of its newest waiting update, if any."""
@@ -282,7 +290,7 @@ class ClientStates:
 
     def copy(self, client: int, name: str) -> Tensor:
         """Return a copy of one tensor in the stored state of a client."""
-        return tensor_of(self._accepted(client)[name]).clone()
+        return tensor_of(self._accepted(client)[name]).to(self.device, copy=True)
 
     @cached_property
     def initial(self) -> State:
@@ -294,4 +302,6 @@ class ClientStates:
         initial: State = {}
         for rule in self.rules.values():
             initial.update(checked_initial_state(rule, self.layout))
+        if self.device != CPU:
+            initial = {name: each.to(self.device) for name, each in initial.items()}
         return initial

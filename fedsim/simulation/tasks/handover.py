@@ -12,6 +12,9 @@ from fedsim.simulation.state.live_tasks import LiveTask
 from fedsim.simulation.state.run_state import RunState
 from fedsim.strategy.base import Cutoff
 
+GROUPS_AHEAD = 4
+"""The results of a large model that a GPU keeps before they are due, in full groups. Only stragglers reach this."""
+
 
 class Handover:
     """The running tasks that the pool does not have yet.
@@ -23,6 +26,7 @@ class Handover:
     nevertheless, it is trained then.
 
     A GPU's last bits depend on its groups. So it gets all tasks, and those of a small model only when the first is due.
+    In this process, it gets a full group of a large model whenever an untrained task is due.
 
     Args:
         large_bytes: size of the model's vector if the model is large, otherwise 0.
@@ -56,8 +60,11 @@ class Handover:
         if limit is None:
             return tasks
         ahead = sum(task.result is not None or self.is_at_pool(task) for task in running)
+        room = limit - ahead
+        if pool.device != "cpu" and not pool.trains_in_background:
+            room = min(limit, GROUPS_AHEAD * limit - ahead)
         return heapq.nsmallest(
-            max(limit - ahead, int(is_needed)),
+            max(room, int(is_needed)),
             tasks,
             key=lambda task: (task is not due, task.paused_at is not None, task.arrives_at, task.client),
         )

@@ -47,6 +47,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -87,7 +88,7 @@ from fedsim.simulation.tasks.large_models import large_bytes
 from fedsim.simulation.tasks.server_queue import ServerQueue
 from fedsim.simulation.tasks.starting import Preparation, log_made_steps, plan_times, timed_steps, untrained_payload
 from fedsim.simulation.tasks.submodels import HELD, Submodel, job_of
-from fedsim.strategy import Strategy
+from fedsim.strategy import Peers, Strategy, Synchronous
 from fedsim.training import TaskInput, TaskResult
 
 if TYPE_CHECKING:
@@ -171,6 +172,13 @@ class Lifecycle:
         self._gaps = HeapGaps(self._large_bytes, is_driver=True)
         self.sums: dict[str, RunningSum] | None = None
         """The running sums of the updates that wait at the server, by name of the tensor; None if the run has none."""
+        self._copies_updates = False
+        """Whether updates are copied out of their stacks. A straggler's would keep the whole stack on the GPU."""
+
+    def move(self, device: torch.device) -> None:
+        """Keep states and updates on a GPU; called before the first task."""
+        self.client_states.move(device)
+        self._copies_updates = not isinstance(self.sim.strategy, Synchronous | Peers)
 
     # ---- dispatch and start ----------------------------------------------------------------------------
 
@@ -235,7 +243,7 @@ class Lifecycle:
         size = self.sim.layout.size
         if tuple(start.shape) not in ((size,), (count, size)):
             raise ValueError(f"start has shape {tuple(start.shape)}, needs [{size}] or [{count}, {size}]")
-        copied = start.detach().to(self.sim.layout.dtype).clone()
+        copied = start.detach().to(self.sim.layout.device, self.sim.layout.dtype).clone()
         if copied.ndim == 1:
             return [copied] * count
         return list(copied)
@@ -407,6 +415,8 @@ class Lifecycle:
             self._untrained[task.id] = self._untrained_payload(task.input)
         if result.state and self.client_states.budget is not None:
             result.state = self.client_states.budget.keep(result.state)
+        if self._copies_updates:
+            result.payload = {name: each.clone() for name, each in result.payload.items()}
         if result.error is not None:
             self._errors[task.id] = result.error
         if result.warning:
@@ -419,6 +429,8 @@ class Lifecycle:
 
     def _untrained_payload(self, task: TaskInput) -> dict[str, Tensor]:
         rule = self.preparation.rule_changes.rule_of(task, self.sim.strategy.jobs[task.job])
+        if not task.start.is_cpu:  # the budget may have put the state into main memory
+            task = replace(task, state={name: x.to(task.start.device) for name, x in task.state.items()})
         return untrained_payload(rule, task, self.sim.randomness)
 
     # ---- arrival ---------------------------------------------------------------------------------------

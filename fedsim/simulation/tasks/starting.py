@@ -21,13 +21,13 @@ from fedsim.communication import message_bytes
 from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
-from fedsim.core.vectors import same_bits
 from fedsim.devices import System
 from fedsim.problems.architectures import architectures_of, part_of_job, trains_part
 from fedsim.problems.base import details_of
 from fedsim.simulation.accounts.base import AccountedRun
 from fedsim.simulation.state.live_tasks import LiveTask, whole_numbers
 from fedsim.simulation.state.run_state import ClientStates, RunState, weakly
+from fedsim.simulation.tasks.message_copies import MessageCopies
 from fedsim.simulation.tasks.rule_changes import RuleChanges
 from fedsim.simulation.tasks.submodels import Submodel
 from fedsim.strategy import Strategy
@@ -114,7 +114,7 @@ class Preparation:
             train_now: a function that trains a task and sets its steps, for rules that choose the steps while they
                 train (``trains_at_dispatch``).
         """
-        copies: dict[int | str, Tensor] = {}
+        copies = MessageCopies()
         self.rule_changes.update(self.sim)
         rules = self.sim.strategy.jobs
         for job, rule in rules.items():
@@ -156,8 +156,8 @@ class Preparation:
             )  # fmt: skip
             task.timed_examples = flops.of_task(rule, planned, job) / unit
 
-    def _set_inputs(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: dict[int | str, Tensor]) -> None:
-        """Set the inputs and bytes of tasks of one job. For ``copies`` see :meth:`_message`."""
+    def _set_inputs(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: MessageCopies) -> None:
+        """Set the inputs and bytes of tasks of one job."""
         sim, known_result, gradients = self.sim, self.known_results.get(job), rule.gradients_per_step
         rates = [0.0] * len(tasks) if known_result is not None else self._rates(tasks, job, rule)
         narrowing, layout, work = self.narrowings.get(job), self._layouts[job], self.work[job]
@@ -207,24 +207,13 @@ class Preparation:
             return rates
         return [check_number(f"{type(rule).__name__}.rate()", each, minimum=0) for each in rates]
 
-    def _message(self, task: LiveTask, copies: dict[int | str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of the tensors that the strategy sends with a task, so that it can change the originals later.
-
-        Args:
-            task: the task.
-            copies: the latest copy for each ``id()`` and each name of a tensor. Tasks that start together share equal
-                copies, also if the strategy computes its message anew for each of them.
-        """
+    def _message(self, task: LiveTask, copies: MessageCopies) -> dict[str, Tensor]:
+        """Return copies of the tensors that the strategy sends with a task, so that it can change the originals."""
         message = self.sim.strategy.message(self.sim, task.view())
         if not isinstance(message, Mapping) or not all(isinstance(each, Tensor) for each in message.values()):
             name = type(self.sim.strategy).__name__
             raise SimulationError(f"{name}.message() must return a dict of tensors, got {message!r}")
-        for name, tensor in message.items():
-            # A tensor may have changed since it was copied, and a new one may have the id of an old one.
-            keys = id(tensor), name
-            copy = next((copies[key] for key in keys if key in copies and same_bits(copies[key], tensor)), None)
-            copies[id(tensor)] = copies[name] = tensor.detach().clone() if copy is None else copy
-        return {name: copies[name] for name in message}
+        return {name: copies.of(name, tensor) for name, tensor in message.items()}
 
     def _set_steps(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD) -> None:
         """Set how many local steps each task makes and how many examples it processes."""

@@ -19,6 +19,7 @@ from torch import Tensor
 from fedsim.communication import Channel
 from fedsim.core.errors import SimulationError
 from fedsim.core.tensors.budget import loaded, tensor_of
+from fedsim.core.tensors.device_copies import moved
 from fedsim.federation import Task
 from fedsim.problems.architectures import Architecture
 from fedsim.problems.sharing import PRIVATE
@@ -47,7 +48,7 @@ class Submodel:
 
     def __init__(self, sim: RunState, narrowing: Narrowing | Architecture, units: tuple[Tensor, ...]) -> None:
         self._sim, self.layout, self.units = sim, narrowing.layout, units
-        self.positions = narrowing.positions(units)
+        self.positions = moved(narrowing.positions(units), sim.layout.device)
 
     @classmethod
     def chosen_for(cls, sim: RunState, narrowing: Narrowing | Architecture, task: Task) -> Submodel:
@@ -68,24 +69,24 @@ class Submodel:
 
     def cut(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return named tensors in which those of shape ``[..., d]`` only have the task's numbers."""
-        size = (self._sim.layout.size,)
+        size, device = (self._sim.layout.size,), self.positions.device
         return {
-            name: x.index_select(-1, self.positions) if x.shape[-1:] == size and name != PRIVATE else x
+            name: x.to(device).index_select(-1, self.positions) if x.shape[-1:] == size and name != PRIVATE else x
             for name, x in loaded(tensors).items()
         }
 
     def put_into(self, old: Mapping[str, Tensor], tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Undo :meth:`cut`. The other numbers are those of the tensor with the same name in ``old``, or else 0."""
-        whole = loaded(tensors)
+        whole, device = loaded(tensors), self.positions.device
         for name, x in whole.items():
             if x.shape[-1:] == (self.layout.size,) and name != PRIVATE:
                 others = tensor_of(old[name]) if name in old else x.new_zeros(*x.shape[:-1], self._sim.layout.size)
-                whole[name] = others.to(x.dtype).index_copy(-1, self.positions, x)
+                whole[name] = others.to(device, x.dtype).index_copy(-1, self.positions, x.to(device))
         return whole
 
     def held(self) -> Tensor:
         """Return which numbers of the whole model the task has, ``[d]``."""
-        return torch.zeros(self._sim.layout.size, dtype=torch.bool).index_fill_(0, self.positions, True)
+        return self.positions.new_zeros(self._sim.layout.size, dtype=torch.bool).index_fill_(0, self.positions, True)
 
     @contextmanager
     def channel(self, client: int) -> Iterator[Channel]:
