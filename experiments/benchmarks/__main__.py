@@ -23,7 +23,6 @@ from experiments.benchmarks import (
     augmented_steps,
     channels_last,
     clipped_steps,
-    deployed_tasks,
     full_size,
     image_folders,
     language_model,
@@ -38,14 +37,12 @@ from experiments.benchmarks import (
     whole_runs,
 )
 from experiments.benchmarks.contest import AVX2, Measured, contest, measure_in_turns, speed
-from experiments.benchmarks.gpu import measure_gpu, measure_steps_on
+from experiments.benchmarks.gpu import command as gpu_command
 from experiments.benchmarks.own_models import ROWS, measure_own_models
 from experiments.benchmarks.private_steps import measure_private_steps
 from experiments.benchmarks.tables import Report
 from experiments.benchmarks.whole_machine import measure_whole_machine
 from experiments.benchmarks.workloads import ASYNCHRONOUS, IN_FLIGHT, WORKLOADS, Workload
-from fedsim.core.errors import ConfigError
-from fedsim.core.tensors.gpu import available_device
 
 PARTS = (
     *WORKLOADS,
@@ -88,8 +85,7 @@ EXAMPLES = """examples:
   python -m experiments.benchmarks --short                  a minute; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
   python -m experiments.benchmarks --only deployed --baseline /path/to/release
-  python -m experiments.benchmarks --device cuda            the GPU workloads instead
-  python -m experiments.benchmarks --only clipped --device cuda:1
+  python -m experiments.benchmarks --device cuda            the benchmark for a GPU instead; it has its own --help
 """
 
 
@@ -268,7 +264,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--avx2", action="store_true", help="limit torch and the C kernel to AVX2")
     parser.add_argument("--table", type=Path, metavar="FILE", help="also write the report to this file")
     parser.add_argument("--update", type=Path, metavar="FILE", help="put the results into this report; keep its others")
-    parser.add_argument("--device", default="cpu", help="cuda measures the GPU workloads, or --only clipped (cpu)")
+    parser.add_argument("--device", default="cpu", help="cuda or cuda:1 runs the benchmark for a GPU instead (cpu)")
     parser.add_argument(
         "--flwr-python", metavar="PATH", help="Python of an environment with flwr[simulation] and torch"
     )
@@ -277,15 +273,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     given = parser.parse_args(arguments)
     if given.baseline is not None and not (given.baseline / "fedsim/conf").is_dir():
         parser.error(f"--baseline {given.baseline}: must have an installed fedsim, as from pip install --target")
-    if given.only == "clipped":
-        try:
-            available_device("--device", given.device)
-        except ConfigError as error:
-            parser.error(str(error))
-    elif given.device not in ("cpu", "cuda"):
-        parser.error(f"--device {given.device}: must be cpu or cuda; --only clipped also takes one GPU, such as cuda:1")
-    elif given.device == "cuda" and given.only is not None:
-        print(f"--only {given.only}: has no effect on a GPU; leave it out, or use --only clipped", file=sys.stderr)
     usual = tuple(part for part in PARTS if not (given.short and part in LONG_ONLY))
     given.only = usual if given.only is None else tuple(given.only.split(","))
     for part in given.only:
@@ -298,11 +285,18 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"--table {given.table}: its folder does not exist")
     if given.update is not None and not given.update.is_file():
         parser.error(f"--update {given.update}: must be an existing report; --table writes a new one")
-    if given.update is not None and (given.short or given.device != "cpu"):
-        parser.error("--update: takes results of the long form on a CPU only")
+    if given.update is not None and given.short:
+        parser.error("--update: takes results of the long form only")
     if not sys.platform.startswith("linux"):
         parser.error("needs Linux, to measure the time and memory of other processes")
     return given
+
+
+def _device_in(arguments: Sequence[str] | None) -> str:
+    """Return the ``--device`` of the command line, which decides what the other options are."""
+    parser = argparse.ArgumentParser(prog="python -m experiments.benchmarks", add_help=False)
+    parser.add_argument("--device", default="cpu")
+    return str(parser.parse_known_args(arguments)[0].device)
 
 
 def _positive(text: str) -> int:
@@ -315,14 +309,11 @@ def _positive(text: str) -> int:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and report what the command line asks for, and return the exit status."""
+    if _device_in(arguments) != "cpu":
+        return gpu_command.main(arguments)
     given = parse(arguments)
     if given.avx2:
         os.environ.update(AVX2)  # all measurements are made in new processes
-    if given.device != "cpu" and given.only == ("clipped",):
-        measure_steps_on(given.device, given.table)
-        return 0
-    if given.device == "cuda":
-        return measure_gpu(given.repeats or FULL.repeats, FULL.seconds, given.table)
     effort = SHORT if given.short else FULL
     if given.repeats is not None:
         effort = replace(effort, repeats=given.repeats)
@@ -392,6 +383,8 @@ def measure(
     if "folders" in parts:
         image_folders.measure_image_folders(report)
     if "deployed" in parts:
+        from experiments.benchmarks import deployed_tasks  # imports Flower, which a machine with a GPU may lack
+
         deployed_tasks.measure_deployed_tasks(report, effort.repeats, baseline, folder / "deployed")
 
 

@@ -124,19 +124,31 @@ def examples(row: str) -> tuple[Any, Tensor, int]:
     return x, torch.arange(count) % 10, count - tested
 
 
-def save_minilm(folder: Path) -> None:
-    """Write a classifier of the size of all-MiniLM-L6-v2. Its weights are random, so that no network is needed."""
+def minilm() -> Any:
+    """Return a classifier of the size of all-MiniLM-L6-v2. Its weights are random, so that no network is needed."""
     import transformers
-    from tokenizers import Tokenizer, models, pre_tokenizers
 
-    torch.manual_seed(0)
     config = transformers.BertConfig(
         vocab_size=WORDS, hidden_size=384, num_hidden_layers=6, intermediate_size=1536, num_labels=10
     )
-    transformers.BertForSequenceClassification(config).save_pretrained(folder)
+    return transformers.BertForSequenceClassification(config)
+
+
+def minilm_tokenizer() -> Any:
+    """Return a tokenizer for texts whose words are the numbers of their tokens."""
+    import transformers
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
     words = Tokenizer(models.WordLevel({str(at): at for at in range(WORDS)}, unk_token="0"))
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0").save_pretrained(folder)
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0")
+
+
+def save_minilm(folder: Path) -> None:
+    """Write :func:`minilm` and its tokenizer."""
+    torch.manual_seed(0)
+    minilm().save_pretrained(folder)
+    minilm_tokenizer().save_pretrained(folder)
 
 
 def with_fedsim(row: str, rounds: int, folder: Path, channels_last: bool) -> None:

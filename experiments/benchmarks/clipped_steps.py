@@ -1,6 +1,6 @@
 """Measures the local steps of the study ``cifar10``, with weight decay and clipping, beside a loop with torch.optim.
 
-``python -m experiments.benchmarks.clipped_steps METHOD KERNEL [DEVICE]`` makes one measurement.
+``python -m experiments.benchmarks.clipped_steps METHOD KERNEL`` makes one measurement.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from torch import Tensor, nn
 import fedsim
 from experiments.benchmarks.processes import in_new_process
 from experiments.benchmarks.tables import Report, markdown
-from fedsim.core.tensors.gpu import reproducible
 from fedsim.data.partitions import Iid
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.models import ResNet18Gn
@@ -50,8 +49,6 @@ def plain_round(method: str, model: nn.Module, inputs: Tensor, labels: Tensor) -
     kept = weights if method in ("SCAFFOLD-M", "FedADMM") else []
     state, message, total = ([torch.zeros_like(each) for each in kept] for _ in range(3))
     optimizer = torch.optim.SGD(parameters, lr=LR, weight_decay=0 if method == "SCAFFOLD-M" else DECAY)
-    # A CPU is fastest tensor by tensor, within its cache, and a GPU with one call for all tensors.
-    parts = [slice(at, at + 1) for at in range(len(weights))] if inputs.is_cpu else [slice(None)]
 
     def gradients() -> list[Any]:
         optimizer.zero_grad()
@@ -61,48 +58,29 @@ def plain_round(method: str, model: nn.Module, inputs: Tensor, labels: Tensor) -
     for _ in range(STEPS):
         found = gradients()
         if method == "FedSAM":
-            norm, length = nn.utils.get_total_norm(found), ASCENT
-            if norm.is_cpu:
-                length /= norm.item()
-            else:  # reading the norm would wait for the GPU
-                torch._foreach_div_(found, norm)
+            length = ASCENT / nn.utils.get_total_norm(found).item()
             torch._foreach_add_(weights, found, alpha=length)
             gradients()
             torch._foreach_sub_(weights, found, alpha=length)
         elif method == "SCAFFOLD-M":
-            for part in parts:
-                torch._foreach_add_(found[part], weights[part], alpha=DECAY)
-                torch._foreach_add_(total[part], found[part])
-                torch._foreach_sub_(found[part], state[part])
-                torch._foreach_mul_(found[part], BETA)
-                torch._foreach_add_(found[part], message[part])
+            for at, gradient in enumerate(found):  # a CPU is fastest tensor by tensor, within its cache
+                gradient.add_(weights[at], alpha=DECAY)
+                total[at].add_(gradient)
+                gradient.sub_(state[at]).mul_(BETA).add_(message[at])
         elif method == "FedADMM":
             torch._foreach_add_(found, state)
         nn.utils.clip_grad_norm_(parameters, CLIP)
         if method == "FedADMM":
-            for part in parts:
-                torch._foreach_add_(found[part], torch._foreach_sub(weights[part], start[part]), alpha=PENALTY)
+            for gradient, x, before in zip(found, weights, start, strict=True):
+                gradient.add_(x - before, alpha=PENALTY)
         optimizer.step()
     for x, before in zip(weights, start, strict=True):  # the server's step
         x.sub_(before).mul_(2 if method == "FedADMM" else 1).add_(before)
 
 
-def clock(device: str) -> float:
-    """Return the CPU seconds of this process; for a GPU, the real time at which it has finished its queued work."""
-    if device == "cpu":
-        return time.process_time()
-    torch.cuda.synchronize(device)
-    return time.perf_counter()
-
-
-def measure_once(method: str, kernel: str, model: nn.Module, device: str = "cpu") -> dict[str, float]:
+def measure_once(method: str, kernel: str, model: nn.Module) -> dict[str, float]:
     """Return the models' ``difference`` after one round, and of later rounds the ``speed`` and the ``loop``'s time."""
-    inputs, labels, plain = torch.randn(BATCH, *SHAPE), torch.arange(BATCH) % 10, copy.deepcopy(model).to(device)
-    augment = None
-    if device != "cpu":
-        # With augmentation, as in the study, a GPU trains clients one by one. A flip does not change these images.
-        inputs, augment = (inputs + inputs.flip(-1)) / 2, ("flip",)
-    batch = inputs.to(device), labels.to(device)
+    inputs, labels, plain = torch.randn(BATCH, *SHAPE), torch.arange(BATCH) % 10, copy.deepcopy(model)
     times: list[tuple[float, float]] = []
     found, began = {}, 0.0
 
@@ -110,18 +88,16 @@ def measure_once(method: str, kernel: str, model: nn.Module, device: str = "cpu"
         nonlocal began
         if sim.round == len(times):
             return
-        ours, began = clock(device) - began, clock(device)
-        with reproducible(torch.device(device)):
-            plain_round(method, plain, *batch)
-        times.append((clock(device) - began, ours))
+        ours, began = time.process_time() - began, time.process_time()
+        plain_round(method, plain, inputs, labels)
+        times.append((time.process_time() - began, ours))
         if len(times) == 1:
             first, wanted = (nn.utils.parameters_to_vector(x.parameters()).detach().double() for x in (model, plain))
-            wanted = wanted.cpu()
             found["difference"] = float((sim.model - wanted).norm() / (first - wanted).norm())
-        began = clock(device)
+        began = time.process_time()
 
-    data = fedsim.Dataset(inputs, labels, inputs[:2], labels[:2], 10, augment=augment)
-    pool = InlinePool(device=device, kernel=kernel)
+    data = fedsim.Dataset(inputs, labels, inputs[:2], labels[:2], 10)
+    pool = InlinePool(kernel=kernel)
     fedsim.simulate(
         METHODS[method](), fedsim.Classification(data, model, Iid(), validation=0), pool=pool,
         stop=fedsim.Stop(rounds=TIMED_ROUNDS + 1), clients=1, cohort=1, eval_every=0, observer=after_instant,
@@ -130,7 +106,7 @@ def measure_once(method: str, kernel: str, model: nn.Module, device: str = "cpu"
     return found | {"loop": statistics.median(loop for loop, _ in times[1:])}
 
 
-def measure_clipped_steps(report: Report, device: str = "cpu") -> None:
+def measure_clipped_steps(report: Report) -> None:
     """Measure each method in a new process, and add a table to the report.
 
     Raises:
@@ -138,20 +114,19 @@ def measure_clipped_steps(report: Report, device: str = "cpu") -> None:
     """
     rows = []
     for method in METHODS:
-        found = in_new_process(__name__, method, "auto", device)
+        found = in_new_process(__name__, method, "auto")
         if not found["difference"] <= AGREEMENT:
             raise RuntimeError(f"{method}: the models differ by {found['difference']:.2g} of their change")
         report.results[f"{method} clipped"] = found["speed"]
         step = 1000 * found["loop"] / STEPS
         rows.append([method, f"{found['difference']:.0e}", f"{step:.0f}", f"{found['speed']:.2f}"])
-    speed, unit = ("speed per core", "CPU ms") if device == "cpu" else (f"speed on {device}", "ms")
     report.add(
-        f"## Steps of the CIFAR-10 study: {speed}, relative to a loop with torch.optim",
-        markdown(["", "models agree to", f"loop, {unit} / step", "fedsim inline"], rows),
+        "## Steps of the CIFAR-10 study: speed per core, relative to a loop with torch.optim",
+        markdown(["", "models agree to", "loop, CPU ms / step", "fedsim inline"], rows),
     )
 
 
 if __name__ == "__main__":
     torch.manual_seed(0)
     resnet = ResNet18Gn(stem="torchvision").build(SHAPE, 10)
-    print(json.dumps(measure_once(sys.argv[1], sys.argv[2], resnet, *sys.argv[3:])))
+    print(json.dumps(measure_once(sys.argv[1], sys.argv[2], resnet)))

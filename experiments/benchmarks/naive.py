@@ -1,8 +1,6 @@
-"""The contestant with the naive loop: ``python -m experiments.benchmarks.naive DEVICE``."""
+"""The contestant with the naive loop: ``python -m experiments.benchmarks.naive``."""
 
 from __future__ import annotations
-
-import sys
 
 import torch
 
@@ -12,25 +10,23 @@ from experiments.benchmarks.plain_methods import loop_for
 from experiments.benchmarks.workloads import Workload
 
 
-def run(commands: Commands, tensors_path: str, workload: Workload, device: str) -> None:
+def run(commands: Commands, tensors_path: str, workload: Workload) -> None:
     """Train a workload for as many rounds as the commands say."""
     torch.manual_seed(0)
-    loop = loop_for(workload, Tensors(tensors_path).to(device), build(workload).to(device))
+    loop = loop_for(workload, Tensors(tensors_path), build(workload))
     while count := commands.next_rounds(loop.model):
         for _ in range(count):
             loop.round()
-        if device == "cuda":
-            torch.cuda.synchronize()
         commands.answer(tasks=count * workload.cohort)
     commands.answer()
 
 
-def main(device: str) -> None:
+def main() -> None:
     commands = Commands()
     torch.set_num_threads(1)
     for tensors_path, workload in commands.runs():
-        run(commands, tensors_path, workload, device)
+        run(commands, tensors_path, workload)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

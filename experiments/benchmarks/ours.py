@@ -1,6 +1,6 @@
 """The contestant with fedsim: ``python -m experiments.benchmarks.ours POOL``.
 
-POOL is ``inline``, ``torch`` (inline without the C kernel), ``cuda`` or ``ray:WORKERS``. Each run is a complete one of
+POOL is ``inline``, ``torch`` (inline without the C kernel) or ``ray:WORKERS``. Each run is a complete one of
 ``fedsim.simulate``, with records on disk. An observer reads the commands of the benchmark between two rounds.
 """
 
@@ -99,11 +99,9 @@ def strategy_of(workload: Workload) -> fedsim.Strategy:
 
 
 def pool_of(text: str) -> Pool:
-    """Return the pool for ``inline``, ``torch``, ``cuda`` or ``ray:WORKERS``."""
+    """Return the pool for ``inline``, ``torch`` or ``ray:WORKERS``."""
     if text == "torch":
         return InlinePool(kernel="torch")
-    if text == "cuda":
-        return InlinePool(device="cuda")  # type: ignore[call-arg]
     kind, _, workers = text.partition(":")
     return RayPool(workers=int(workers)) if kind == "ray" else InlinePool()
 

@@ -42,12 +42,6 @@ class Tensors:
         index = client % len(self.x)
         return self.x[index], self.y[index]
 
-    def to(self, device: str) -> Tensors:
-        """Move all tensors to a device, and return this object."""
-        self.x, self.y = self.x.to(device), self.y.to(device)
-        self.initial = OrderedDict((name, value.to(device)) for name, value in self.initial.items())
-        return self
-
 
 def _normalised(inputs: int, outputs: int, size: int, stride: int = 1) -> list[nn.Module]:
     return [nn.Conv2d(inputs, outputs, size, stride, size // 2, bias=False), nn.GroupNorm(2, outputs)]
@@ -134,7 +128,7 @@ def train(
         return [parameter.grad for parameter in parameters if parameter.grad is not None]
 
     for _ in range(workload.epochs):
-        for rows in torch.randperm(len(y), device=y.device).split(workload.batch):
+        for rows in torch.randperm(len(y)).split(workload.batch):
             batch = x[rows], y[rows]
             gradients = backward(*batch)
             if workload.method in ("fedsam", "dfedsam_mgs"):
@@ -161,8 +155,8 @@ class NaiveLoop:
 
     Args:
         workload: the workload.
-        tensors: its data and initial model, on the device that trains.
-        module: its module, on the same device.
+        tensors: its data and initial model.
+        module: its module.
     """
 
     def __init__(self, workload: Workload, tensors: Tensors, module: nn.Module) -> None:
@@ -197,5 +191,5 @@ class NaiveLoop:
 
     def model(self) -> NDArray[np.float32]:
         """Return the model as one vector ``[d]``, with the parameters in the module's order."""
-        flat: NDArray[np.float32] = torch.cat([part.reshape(-1) for part in self.current]).cpu().numpy()
+        flat: NDArray[np.float32] = torch.cat([part.reshape(-1) for part in self.current]).numpy()
         return flat

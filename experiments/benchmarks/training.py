@@ -28,7 +28,6 @@ CHECKED_ROUNDS = 2
 NAMES = {
     "inline": "fedsim inline",
     "torch": "fedsim inline, kernel=torch",
-    "cuda": "fedsim",
     "ray:1": "fedsim Ray, 1 worker",
     "ray:2": "fedsim Ray, 2 workers",
 }
@@ -42,9 +41,9 @@ UNCHECKED = {("pfl", "scaffold")}
 opposite sign, which takes the same time."""
 
 
-def naive(device: str = "cpu") -> Contestant:
+def naive() -> Contestant:
     """Return the contestant with the naive loop."""
-    return Contestant("naive", [sys.executable, "-m", "experiments.benchmarks.naive", device], WARM_UP)
+    return Contestant("naive", [sys.executable, "-m", "experiments.benchmarks.naive"], WARM_UP)
 
 
 def ours(pool: str = "inline") -> Contestant:
@@ -96,13 +95,6 @@ def check_agreement(contestants: Sequence[Contestant], workload: Workload, folde
             raise RuntimeError(f"{workload.name}: the model of {name} differs from the naive loop by {difference:.2g}")
         worst = max(worst, difference)
     return worst
-
-
-def run_gpu_contest(workload: Workload, folder: Path, repeats: int, seconds: float) -> Mapping[str, Measured]:
-    """Measure fedsim and the naive loop on a GPU. fedsim trains the whole cohort at once."""
-    with contest([naive("cuda"), ours("cuda")]) as contestants:
-        begin(contestants, workload, folder, warm_up=1.0)
-        return measure_in_turns(contestants, repeats, seconds)
 
 
 def run_asynchronous(

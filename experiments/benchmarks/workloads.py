@@ -112,14 +112,3 @@ ASYNCHRONOUS = replace(WORKLOADS["W1a"], name="W1a, 500 clients", clients=500)
 
 IN_FLIGHT = 50
 """Number of clients that FedBuff keeps at work."""
-
-GPU_WORKLOADS = {
-    each.name: each
-    for each in (
-        Workload("W2 x 10", "cnn", clients=10, cohort=10, samples=100, batch=10, sets=10),
-        Workload("W2 x 30", "cnn", clients=30, cohort=30, samples=100, batch=10, sets=30),
-        Workload("W2 x 100", "cnn", clients=100, cohort=100, samples=100, batch=10, sets=100),
-        Workload("ResNet-18", "resnet18_gn", 10, 10, samples=100, batch=20, sets=10, shape=(3, 32, 32)),
-    )
-}
-"""The workloads for GPUs, by name. All clients of a cohort are trained together."""

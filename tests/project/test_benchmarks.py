@@ -38,7 +38,7 @@ from experiments.benchmarks.__main__ import main, parse
 from experiments.benchmarks.class_programs import LIBRARIES
 from experiments.benchmarks.contest import AVX2, Block, Contestant, Measured, contest, measure_in_turns, rounds_in
 from experiments.benchmarks.own_models import ROWS
-from experiments.benchmarks.workloads import GPU_WORKLOADS, WORKLOADS, Workload, from_json
+from experiments.benchmarks.workloads import WORKLOADS, Workload, from_json
 
 TINY = Workload("tiny", "mlp", clients=6, cohort=3, samples=8, batch=4, sets=6)
 
@@ -155,7 +155,7 @@ def test_the_plain_module_is_fedsims(name: str) -> None:
 
 
 def test_a_workload_survives_its_way_to_another_process() -> None:
-    for workload in (*WORKLOADS.values(), *GPU_WORKLOADS.values()):
+    for workload in WORKLOADS.values():
         assert from_json(workload.to_json()) == workload
 
 
@@ -444,14 +444,6 @@ def test_every_part_can_be_asked_for_and_no_other(capsys: pytest.CaptureFixture[
             parse(wrong)
         assert left.value.code == 2
     assert "W9: must be some of W1a" in capsys.readouterr().err
-
-
-def test_without_a_gpu_the_gpu_benchmark_says_so_and_succeeds(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    assert main(["--device", "cuda"]) == 0
-    assert capsys.readouterr().out == "--device cuda: torch finds no GPU here, nothing is measured\n"
 
 
 def test_tables_line_up() -> None:
