@@ -66,6 +66,9 @@ KEEP_PRIORITY = {"RAY_worker_niceness": "0"}
 """The environment variable that gives workers the priority of this process. With Ray's lower one, they get almost no
 time on a busy machine."""
 
+KEEP_VISIBLE_GPUS = {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
+"""The environment variable that keeps Ray from emptying ``CUDA_VISIBLE_DEVICES`` in workers that reserve no GPU."""
+
 _CONSTANTS = "ray._private.ray_constants"
 
 _has_imported_ray = False
@@ -83,8 +86,8 @@ def import_ray() -> Any:
         _has_imported_ray = True
     # Ray reads these variables when it is imported.
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    # Otherwise Ray empties CUDA_VISIBLE_DEVICES in workers that reserve no GPU.
-    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    for name, value in KEEP_VISIBLE_GPUS.items():  # without it, `ray.init` also prints a warning
+        os.environ.setdefault(name, value)
     # If its node fails, Ray ends this process unless the process in this variable lives. Without the variable, it does
     # so if the parent is process 1, as under nohup or in a container. Ray reads it once, and children must not get it.
     is_worker = "RAY_RAYLET_PID" in os.environ
@@ -110,7 +113,7 @@ def can_leave_failed_node() -> bool:
     return _has_imported_ray or os.getppid() != 1
 
 
-def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
+def connect(ray: Any, address: str | None, workers: int | None, gpus: int | None = None) -> ExitStack:
     """Connect this process to Ray, unless it is connected already.
 
     Args:
@@ -118,6 +121,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
         address: ``host:port`` of the cluster to join, or ``"auto"`` to find a cluster. None joins the cluster of a
             Ray job, and otherwise starts a private Ray.
         workers: how many workers the private Ray must be able to run; None for one worker per core.
+        gpus: how many GPUs the private Ray has; None lets Ray count them.
 
     Returns:
         A stack that disconnects from Ray when it is closed, and stops a private Ray.
@@ -151,6 +155,7 @@ def connect(ray: Any, address: str | None, workers: int | None) -> ExitStack:
             stack.enter_context(_replaced(_CONSTANTS, "RAY_ENABLE_UV_RUN_RUNTIME_ENV", False))
             # Each worker reserves a core. So if there are more workers than cores, Ray must assume more cores.
             settings |= {"address": "local", "num_cpus": max(workers or 0, cores()), "_temp_dir": folder}
+            settings["num_gpus"] = gpus
         else:
             settings["address"] = find_head(address)
             _check_is_node(address, settings["address"])

@@ -31,13 +31,27 @@ from typing_extensions import override
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_optional_int, check_optional_number
 from fedsim.core.errors import ConfigError, PoolLostError, SimulationError
+from fedsim.core.process import cores
+from fedsim.core.process.gpus import gpus_of_sweep, visible_gpus
 from fedsim.core.randomness import Randomness
 from fedsim.pool.base import BYTES_AT_ONCE, Pool, WorkerTimes, no_result
-from fedsim.pool.connection import can_grow, can_leave_failed_node, connect, import_ray, in_time
+from fedsim.pool.connection import WORKERS_PER_CORE, can_grow, can_leave_failed_node, connect, import_ray
 from fedsim.pool.inline import InlinePool
+from fedsim.pool.job import job_address
 from fedsim.pool.ray_actors import Actors, WorkerHandle
 from fedsim.pool.ray_calls import TrainingCalls
 from fedsim.pool.ray_evaluation import SharedEvaluation
+from fedsim.pool.ray_gpus import (
+    STEPS_PER_GPU,
+    Placement,
+    Resources,
+    gpus_for,
+    resources_of_nodes,
+    room_for_workers,
+    share_for,
+    usable_gpus,
+    workers_on,
+)
 from fedsim.pool.ray_queue import GROUPS_PER_WORKER, TaskQueue
 from fedsim.problems import Problem
 from fedsim.problems.evaluating.evaluator import Assistance
@@ -55,12 +69,12 @@ class RayPool(Pool):
 
     Args:
         workers: number of workers; None starts a worker for each core that this process may use, or for each core
-            that a cluster has at the start. An autoscaler adds nodes for more.
+            that a cluster has at the start; with GPUs, see ``gpus_per_worker``. An autoscaler adds nodes for more.
         address: a running cluster to join from one of its nodes (``"auto"`` finds it). None joins the cluster of a Ray
             job, and otherwise starts a private Ray and stops it at the end.
-        gpus_per_worker: number of GPUs that each worker reserves, for example 0.5. None reserves no GPU with
-            ``device="cpu"``. With ``device="cuda"`` None divides all GPUs evenly among ``workers``, or starts a worker
-            for each GPU if ``workers`` is None, too.
+        gpus_per_worker: number of GPUs that each worker reserves, for example 0.5. Without ``workers``, as many workers
+            start as fit on the GPUs. None reserves no GPU with ``device="cpu"``. With ``device="cuda"`` None divides
+            all GPUs evenly among ``workers``, or starts a worker for each GPU if ``workers`` is None, too.
         group: largest number of tasks to train together; ``"auto"`` divides the tasks evenly among the workers. On a
             CPU this never changes results.
         device: ``cpu``; ``cuda`` for the GPUs that Ray assigns; or one GPU such as ``cuda:1`` for all workers, of
@@ -71,7 +85,10 @@ class RayPool(Pool):
             The manifest lists all kinds of workers.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
             The run stays deterministic if all operations of the model are.
-        deterministic: False leaves torch's flags for a GPU as they are, such as TF32 and cuDNN's autotuning.
+        deterministic: False leaves torch's flags for a GPU as they are, such as cuDNN's autotuning.
+        thread_safe: states that your module, loss and local rule keep nothing from one call to the next. Without it,
+            your code runs as a CUDA graph only if a check finds no side effects.
+        graphs: whether a GPU replays gradients as CUDA graphs, for several clients at once, where the model allows it.
 
     Raises:
         ConfigError: if a setting is wrong, or the kernel is not built.
@@ -91,8 +108,16 @@ class RayPool(Pool):
         mixed: bool = False,
         fused_attention: bool = False,
         deterministic: bool = True,
+        thread_safe: bool = False,
+        graphs: bool = True,
     ) -> None:
-        super().__init__(group, device, kernel, fused_attention, deterministic)
+        super().__init__(group, device, kernel, fused_attention, deterministic, thread_safe, graphs)
+        if self.thread_safe and self.device == "cpu":
+            raise ConfigError("thread_safe=true: has no effect on a CPU, where a worker has one thread; leave it out")
+        if self.thread_safe and not self.graphs:
+            raise ConfigError(
+                f"thread_safe=true: has no effect with device={self.device} and graphs=false; leave it out"
+            )
         self.mixed = check_bool("mixed", mixed)
         self.workers = check_optional_int("workers", workers, minimum=1, maximum=4096)
         self.address = address
@@ -103,6 +128,8 @@ class RayPool(Pool):
             raise ConfigError(f"gpus_per_worker={gpus_per_worker}: lets Ray choose the GPUs; use device=cuda, or null")
         if gpus is not None and gpus > 1 and not gpus.is_integer():
             raise ConfigError(f"gpus_per_worker={gpus_per_worker}: must be a fraction of one GPU or a whole number")
+        if gpus and gpus * STEPS_PER_GPU < 1:
+            raise ConfigError(f"gpus_per_worker={gpus_per_worker}: must be at least {1 / STEPS_PER_GPU:g}, or null")
         self.restarts = 0
         """How many workers have been replaced because they died."""
         self._connection = ExitStack()
@@ -113,6 +140,8 @@ class RayPool(Pool):
         self._evaluation: SharedEvaluation
         self._used_workers: dict[tuple[tuple[str, str], ...], set[int]] = {}
         """The numbers of all workers used so far, by their arithmetic."""
+        self._planned_workers = 1
+        """For how many workers the groups of a GPU are formed. Workers that are missing must not change the bits."""
         self._last_poll = 0.0
         self._due: Mapping[int, int] = {}
         """When the tasks of the next call of :meth:`submit` are due, by id."""
@@ -130,7 +159,12 @@ class RayPool(Pool):
     @override
     def identity(self) -> dict[str, Any]:
         identity = super().identity() | ({"mixed": True} if self.mixed else {})
-        return identity if self.device == "cpu" else identity | {"workers": self.workers}
+        if self.device == "cpu":
+            return identity
+        identity["workers"] = self.workers
+        if self.workers is None and self.gpus_per_worker:  # it decides their number
+            identity["gpus_per_worker"] = self.gpus_per_worker
+        return identity
 
     @override
     def description(self) -> dict[str, Any]:
@@ -151,10 +185,11 @@ class RayPool(Pool):
         ray = import_ray()
         actors = Actors(ray, self, self.mixed)
         actors.prepare(problem, jobs, randomness)
-        self._connection = connect(ray, self.address, self.workers)
+        self._connection = self._connect(ray)
         self._actors, actors.used, self.why_no_workers = actors, self._used_workers, ""
         try:
-            actors.start(*self._requested_resources(in_time(ray.cluster_resources)))
+            placement = self._placement(ray)
+            actors.start(placement)
             if self.device == "cpu":
                 self._inline.kernel = self.kernel  # a resumed run may have changed it
                 self._inline.open(problem, jobs, randomness)
@@ -162,6 +197,9 @@ class RayPool(Pool):
         except BaseException:
             self.close()
             raise
+        self._planned_workers = placement.workers
+        if gpus_of_sweep() and self._fills_gpus:  # its share depends on the other runs
+            self._planned_workers = self._workers_of_machine(gpus_of_sweep())
         self._queue = TaskQueue(self.group, self._inline._trains_in_stacks)
         self._calls = TrainingCalls(actors, self._queue, self._count_restart)
         self._evaluation = SharedEvaluation(actors, self._calls.memory.release)
@@ -169,45 +207,91 @@ class RayPool(Pool):
     def _count_restart(self) -> None:
         self.restarts += 1
 
-    def worker_resources(self, total: Mapping[str, float]) -> tuple[int, float]:
+    @property
+    def _reserves_gpus(self) -> bool:
+        return self.device == "cuda" or bool(self.gpus_per_worker)
+
+    @property
+    def _fills_gpus(self) -> bool:
+        """Whether the number of workers follows from the number of GPUs."""
+        return self.workers is None and self._reserves_gpus
+
+    def _workers_of_machine(self, gpus: int) -> int:
+        """Return how many workers fill the GPUs of a private Ray."""
+        return min(workers_on(gpus, self.gpus_per_worker or 1.0), WORKERS_PER_CORE * cores())
+
+    def _connect(self, ray: Any) -> ExitStack:
+        is_private = not ray.is_initialized() and self.address is None and job_address() is None
+        # Ray itself would count a GPU with several MIG slices once.
+        gpus = len(visible_gpus()) if is_private and self._reserves_gpus else 0
+        if not gpus:
+            return connect(ray, self.address, self.workers)
+        return connect(ray, None, self.workers or self._workers_of_machine(gpus), gpus)
+
+    def _placement(self, ray: Any) -> Placement:
+        """Return the number of workers and their places in the connected Ray.
+
+        Raises:
+            ConfigError: if the workers do not fit. A cluster may be too small, because an autoscaler adds nodes for
+                waiting workers.
+        """
+        nodes = resources_of_nodes(ray)
+        total = {name: sum(node.get(name, 0) for node in nodes) for name in ("CPU", "GPU")}
+        try:
+            placement = Placement(ray, *self.worker_resources(total, nodes))
+        except ConfigError:
+            if ":" in self.device or not can_grow():
+                raise
+            return Placement(ray, *self._request_for_autoscaler(nodes))
+        if ":" in self.device:
+            placement.use_named_gpu(self.device)
+        elif self._reserves_gpus and None in (self.workers, self.gpus_per_worker):  # with both, the rest stays free
+            placement.spread_over(usable_gpus(nodes))
+        return placement
+
+    def worker_resources(self, total: Resources, nodes: Sequence[Resources] = ()) -> tuple[int, float]:
         """Return the number of workers, and how many GPUs each worker reserves.
 
         Args:
             total: the resources of all nodes together, such as ``{"CPU": 8, "GPU": 1}``.
+            nodes: the resources of each node; default: one node has all.
 
         Raises:
-            ConfigError: if Ray has fewer cores or GPUs than the workers need.
+            ConfigError: if the workers do not fit on Ray's cores and GPUs.
         """
-        cores, gpus = int(total.get("CPU", 0)), total.get("GPU", 0)
-        count = self.workers or (1 if ":" in self.device else max(1, cores))
-        reserved = self.gpus_per_worker or 0.0
-        if self.device == "cuda" and self.gpus_per_worker is None:
-            if not gpus:
-                raise ConfigError("pool.device=cuda: Ray has no GPU; use device=cpu")
-            count = self.workers or int(gpus)
-            workers_per_gpu = math.ceil(count / int(gpus))
-            # Ray counts GPUs in steps of 0.0001. Rounded down, so that all workers of a GPU fit on it.
-            reserved = math.floor(10_000 / workers_per_gpu) / 10_000
-        if count > cores:
-            raise ConfigError(f"pool.workers={count}: each needs a core, Ray has {cores}")
-        if count * reserved > gpus:
-            needed = f"{count} workers need {count * reserved:g} GPUs"
-            raise ConfigError(f"pool.gpus_per_worker={reserved:g}: {needed}, Ray has {gpus:g}")
-        return count, reserved
+        all_cores, gpus = int(total.get("CPU", 0)), int(total.get("GPU", 0))
+        if self.device == "cuda" and not gpus:
+            raise ConfigError("pool.device=cuda: Ray has no GPU; use device=cpu")
+        nodes = nodes or [total]
+        reserved = self._reserved_gpus(nodes)
+        room = room_for_workers(nodes, reserved)
+        count = self.workers or (1 if ":" in self.device else max(1, room))
+        if count > all_cores:
+            raise ConfigError(f"pool.workers={count}: each needs a core, Ray has {all_cores}")
+        if count <= room:
+            return count, reserved
+        remedy = f"use at most pool.workers={room}, or a smaller share" if room else "reserve fewer GPUs"
+        if (needed := gpus_for(count, reserved)) > gpus:
+            fault = f"{count} workers need {needed} GPUs" if count > 1 else "one worker does not fit"
+            raise ConfigError(f"pool.gpus_per_worker={reserved:g}: {fault}, Ray has {gpus}; {remedy}")
+        raise ConfigError(
+            f"pool.workers={count}: each needs a core and {reserved:g} GPU on one node, and Ray has room for {room}; "
+            f"{remedy}"
+        )
 
-    def _requested_resources(self, total: Mapping[str, float]) -> tuple[int, float]:
-        """As :meth:`worker_resources`, but a cluster may have too few. Waiting workers make an autoscaler add nodes."""
-        try:
-            return self.worker_resources(total)
-        except ConfigError:
-            if not can_grow():
-                raise
-        cores, gpus = total.get("CPU", 0), total.get("GPU", 0)
+    def _reserved_gpus(self, nodes: Sequence[Resources]) -> float:
+        """Return how many GPUs each worker reserves."""
+        if self.gpus_per_worker is not None or self.device != "cuda":
+            return self.gpus_per_worker or 0.0
+        return share_for(math.ceil((self.workers or 1) / max(usable_gpus(nodes), 1)))
+
+    def _request_for_autoscaler(self, nodes: Sequence[Resources]) -> tuple[int, float]:
+        """As :meth:`worker_resources`, for a cluster that is too small so far."""
         reserved = self.gpus_per_worker or float(self.device == "cuda")
-        count = self.workers or max(1, int(min(cores, gpus / reserved if reserved else 0)))
+        count = self.workers or 1
         logger.warning(
-            "pool.workers=%d: needs %d CPU and %g GPU, and the Ray cluster has %g and %g so far; training begins with "
-            "the first worker", count, count, count * reserved, cores, gpus,
+            "pool.workers=%d: needs %d CPU and %d GPU, and the Ray cluster has room for %d workers so far; training "
+            "begins with the first worker", count, count, gpus_for(count, reserved), room_for_workers(nodes, reserved),
         )  # fmt: skip
         return count, reserved
 
@@ -252,7 +336,7 @@ class RayPool(Pool):
         if self.device == "cpu":
             self._queue.add(tasks, self._due)
         else:
-            self._queue.add_as_groups(tasks, len(self._handles))
+            self._queue.add_as_groups(tasks, self._planned_workers)
         self._poll()
 
     @override

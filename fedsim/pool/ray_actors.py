@@ -7,6 +7,7 @@ driver's settings of torch and the user's modules, and must reproduce one gradie
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -24,6 +25,7 @@ from fedsim.core.records.gpu_keys import GPU_KEYS
 from fedsim.pool.base import Pool
 from fedsim.pool.connection import can_grow, endpoints, in_time, is_reachable, own_node
 from fedsim.pool.nodes import NodeWait, can_run
+from fedsim.pool.ray_gpus import Placement
 from fedsim.pool.ray_worker import Worker, WorkerInfo, arithmetic_with, trials_of
 from fedsim.pool.raylet import RayletWatch
 from fedsim.pool.sigterm import keeping_signal
@@ -100,14 +102,16 @@ class Actors:
         """The packed arguments of the workers' trainers, and the examples that were left out of them."""
         self._surroundings: dict[str, Any] = {}
         """The keyword arguments of every :class:`Worker`."""
-        self._new_actor: Callable[[], Any]
+        self._arguments: Sequence[Any] = ()
+        """The positional arguments of every :class:`Worker`."""
         self._modules: dict[str, Any] = {}
         """Ray's references to the user's modules that workers have imported, by name."""
         self._new_trials: Callable[[], list[Trial]] = list
         self._trials: list[Trial] = []
         """What ``_new_trials`` has returned at the start. Workers must get the same."""
-        self._gpus = 0.0
-        """How many GPUs each worker reserves."""
+        self._actor_class: Any = None
+        self._placement: Placement | None = None
+        """None until the workers are started."""
         self._node_wait: NodeWait | None = None
         """None if this process has started Ray, which then gets no other nodes."""
         self._probe: Region | None = None
@@ -138,30 +142,31 @@ class Actors:
         self._trials = self._new_trials()
         self._surroundings = {"settings": process_settings(), "modules": frozenset(user_modules())}
 
-    def start(self, count: int, gpus: float) -> None:
-        """Start ``count`` workers that reserve ``gpus`` GPUs each, and wait until a node can run one."""
-        ray, self._gpus = self.ray, gpus
+    def start(self, placement: Placement) -> None:
+        """Start the workers, and wait until a node can run one."""
+        ray, self._placement = self.ray, placement
         self._endpoints = endpoints(ray)
         self.raylet.open(own_node(ray)["RayletSocketName"])
         self.check_ray()  # the program's own Ray may have failed before this run
-        self._node_wait = NodeWait(ray, gpus) if can_grow() else None
+        self._node_wait = NodeWait(ray, placement.reserved) if can_grow() else None
         # Ray would restart dead workers silently. This pool restarts them itself, and logs why they died.
-        actor_class = ray.remote(Worker).options(num_cpus=1, num_gpus=gpus, max_restarts=0, max_task_retries=0)
+        self._actor_class = ray.remote(max_restarts=0, max_task_retries=0)(Worker)
         # This process need not have a GPU, so the first worker that starts determines the required one.
         self._required_arithmetic = None if self._mixed or self._device != "cpu" else arithmetic_with(self._kernel)
         (for_trainer, data), self._packed = self._packed, (None, ())
         stored = [ray.put(pack(each)) for each in data]
-        arguments = ray.put(for_trainer), self._kernel, self._required_arithmetic, *stored
-        self._new_actor = partial(actor_class.remote, *arguments, **self._surroundings)
+        self._arguments = ray.put(for_trainer), self._kernel, self._required_arithmetic, *stored
         self._probe = new_region()
-        self.handles = [WorkerHandle(number, *self._start_actor()) for number in range(count)]
+        self.handles = [WorkerHandle(number, *self._start_actor(number)) for number in range(placement.workers)]
         while self._node_wait is not None and not self._node_wait.has_node():
             time.sleep(CHECK_SECONDS)
             self.check_ray()
 
-    def _start_actor(self) -> tuple[Any, Any]:
+    def _start_actor(self, number: int) -> tuple[Any, Any]:
         """Start a worker process. Return Ray's handle of it, and Ray's reference to its :class:`WorkerInfo`."""
-        actor = self._new_actor()
+        assert self._placement is not None
+        placed = self._actor_class.options(**self._placement.options(number))
+        actor = placed.remote(*self._arguments, **self._surroundings)
         return actor, self._request_info(actor)
 
     def _request_info(self, actor: Any) -> Any:
@@ -173,7 +178,11 @@ class Actors:
             self.ray.kill(worker.actor)
         self.handles = []
         self._modules.clear()
-        vars(self).pop("_new_actor", None)
+        self._arguments = ()
+        if self._placement is not None and self._placement.holds_resources:
+            with contextlib.suppress(PoolLostError):
+                self.check_ray()
+                in_time(self._placement.release)
 
     def are_outdated(self) -> bool:
         """Return whether this process now computes another gradient than it did when the workers were prepared."""
@@ -290,7 +299,7 @@ class Actors:
     def restart(self, worker: WorkerHandle) -> None:
         """Stop the process of a worker, and start a new process."""
         self.ray.kill(worker.actor)
-        worker.actor, worker.start_report = self._start_actor()
+        worker.actor, worker.start_report = self._start_actor(worker.number)
         worker.load, worker.shares_memory, worker.regions = 0, False, []
 
     def check_ray(self) -> None:
@@ -304,7 +313,8 @@ class Actors:
             raise PoolLostError("Ray has exited")
 
     def _has_room(self) -> bool:
-        return any(can_run(node, self._gpus) for node in in_time(self.ray.nodes))
+        assert self._placement is not None
+        return any(can_run(node, self._placement.reserved) for node in in_time(self.ray.nodes))
 
     def _check_workers(self) -> None:
         """Check that a worker runs or can start. Log a warning after :data:`QUIET_SECONDS` without a report.

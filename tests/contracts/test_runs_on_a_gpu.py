@@ -178,6 +178,7 @@ def test_a_sweep_divides_its_members_among_the_gpus(
     devices: list[str], jobs: int | None, expected: list[int | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    monkeypatch.setattr("fedsim.sweeps.forking.gpus.RUNS_PER_GPU", 1)
     shares = GpuShares(devices, jobs)
     assert [shares.take(str(at), each) for at, each in enumerate(devices) if shares.has_room(each)] == expected
     assert not shares.has_room(devices[0])

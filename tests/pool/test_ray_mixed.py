@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-from functools import partial
 from typing import Any
 
 import pytest
@@ -14,8 +12,7 @@ import fedsim
 from fedsim.core.process import arithmetic
 from fedsim.pool import InlinePool, Pool
 from fedsim.pool.ray import RayPool
-from fedsim.pool.ray_actors import Actors
-from fedsim.pool.ray_worker import Worker
+from fedsim.pool.ray_gpus import Placement
 from fedsim.strategies.fedavg import FedAvg
 
 pytestmark = [
@@ -35,16 +32,13 @@ class Mixed(RayPool):
     first = 1
 
     def open(self, *given: Any) -> None:
-        start, numbers = Actors._start_actor, itertools.count()
+        usual = Placement.options
 
-        def start_actor(actors: Actors) -> tuple[Any, Any]:
-            if next(numbers) >= self.first:
-                old, usual = ray.remote(Worker).options(num_cpus=1, runtime_env=OLD), actors._new_actor
-                actors._new_actor = partial(old.remote, *usual.args, **usual.keywords)
-            return start(actors)
+        def options(placement: Placement, worker: int) -> dict[str, Any]:
+            return usual(placement, worker) | ({"runtime_env": OLD} if worker >= self.first else {})
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Actors, "_start_actor", start_actor)
+            patch.setattr(Placement, "options", options)
             super().open(*given)
         ray.wait([each.start_report for each in self._handles], num_returns=len(self._handles))
 

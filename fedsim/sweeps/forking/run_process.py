@@ -33,13 +33,14 @@ from fedsim.core.messages.repeats import (
     shown_by,
     topic_of,
 )
+from fedsim.core.process.gpus import showing_gpus
 from fedsim.core.process.resources import reset_peak_memory
 from fedsim.core.process.threads import limit_threads
 from fedsim.runs.monitoring.progress import completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.trust import foreign_code
 from fedsim.sweeps.forking.fork_server import ForkServer
-from fedsim.sweeps.forking.gpus import use_gpu
+from fedsim.sweeps.forking.gpus import GpuAccess
 from fedsim.sweeps.forking.hydra_config import LazyConfig
 from fedsim.sweeps.forking.libraries import SeenImports, own_packages
 from fedsim.sweeps.forking.library_server import LIBRARY_SERVER
@@ -71,7 +72,7 @@ class Job(NamedTuple):
         values: its configuration as plain values.
         choices: the name of the choice in each group.
         threads: its share of the cores.
-        gpu: the number of its GPU; None if it uses none.
+        gpus: its share of the GPUs.
         hydra: its configuration and Hydra's context, if it runs as a job of Hydra.
         config: its configuration, if it needs a process of its own, but no job of Hydra.
     """
@@ -81,7 +82,7 @@ class Job(NamedTuple):
     values: dict[str, Any]
     choices: dict[str, str]
     threads: int
-    gpu: int | None
+    gpus: GpuAccess
     hydra: tuple[DictConfig, HydraContext] | None = None
     config: LazyConfig | None = None
 
@@ -130,7 +131,8 @@ class IdleProcesses:
         # One pipe for both directions would need Unix sockets.
         pipe, other_end = Pipe(duplex=False)
         jobs, sender = Pipe(duplex=False)
-        with other_end, jobs:  # the process gets its own copies
+        # CUDA reads its variable once, possibly during an import, so the process must start with it.
+        with other_end, jobs, showing_gpus(job.gpus.visible):  # the process gets its own copies of the pipes
             process = start_process(partial(_run_jobs, job, DATA_FOLDER.get()), [jobs, other_end], server)
         self._senders[process] = sender
         return process, pipe
@@ -182,7 +184,7 @@ def _run_jobs(job: Job, data_folder: Path | None, jobs: Connection, pipe: Connec
 def _run(job: Job, pipe: Connection) -> int:
     """Execute one run, and return an exit status."""
     limit_threads(job.threads)
-    use_gpu(job.gpu)
+    job.gpus.adopt()
     runner, next_message = job.runner, 0.0
     imports = None if job.shares_process else SeenImports()
     own: set[str] | None = None
