@@ -112,6 +112,7 @@ class FedProto(Synchronous):
     """
 
     no_server_reason = no_aggregator_reason = "has no global model"
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -143,7 +144,8 @@ class FedProto(Synchronous):
 
     def start(self, fed: Federation) -> None:
         """Begin without prototypes, which is NaN."""
-        self.prototypes = torch.full(self.jobs["train"].payload_spec(fed.layout)["prototypes"].shape, torch.nan)
+        shape = self.jobs["train"].payload_spec(fed.layout)["prototypes"].shape
+        self.prototypes = torch.full(shape, torch.nan, device=fed.layout.device)
 
     def message(self, fed: Federation, task: Task) -> Mapping[str, Tensor]:
         """Send P."""

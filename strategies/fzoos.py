@@ -417,6 +417,8 @@ class FedZO(FedAvg):
         noise: standard deviation of the noise that is added to all values.
     """
 
+    works_on_any_device = True
+
     def __init__(
         self,
         local: LocalSGD | None = None,

@@ -177,6 +177,7 @@ class GradientCoding(Strategy):
     window = burst = 1
     delay = 0
     """T, the number of rounds between the start of a job and its end."""
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -355,6 +356,8 @@ class MultiplexedCoding(GradientCoding):
         late: lambda, largest number of stragglers in a window.
     """
 
+    works_on_any_device = True
+
     def __init__(self, window: int = 2, burst: int = 1, late: int = 4, **settings: Any) -> None:
         self.window = check_int("window", window, minimum=2, maximum=LARGEST_WINDOW)
         self.burst = check_int("burst", burst, minimum=1, maximum=self.window - 1)
@@ -388,6 +391,8 @@ class SelectiveRepeat(GradientCoding):
         burst: B, most rounds from a worker's first late one to its last.
         late: lambda, largest number of stragglers in a window.
     """
+
+    works_on_any_device = True
 
     def __init__(self, window: int = 2, burst: int = 1, late: int = 4, **settings: Any) -> None:
         self.window = check_int("window", window, minimum=2, maximum=LARGEST_WINDOW)

@@ -133,6 +133,7 @@ class LoRA(Synchronous):
     ranks: list[int] | None = None
     sends_model = False
     no_server_reason = "merges adapters instead of adding a step to its model"
+    works_on_any_device = True
 
     def __init__(
         self,

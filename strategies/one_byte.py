@@ -128,6 +128,7 @@ class OneByte(Strategy):
     all_clients_participate = clients_compute_model = True
     has_server = False
     no_server_reason = "has no server"
+    works_on_any_device = True
 
     def __init__(
         self, lr: float = 0.01, directions: int = 30, radius: float = 1e-3, batch_size: int | None = 64

@@ -116,6 +116,7 @@ class OneBitAdam(Synchronous):
 
     default_sampling = "online"
     all_clients_participate = clients_compute_model = True
+    works_on_any_device = True
 
     def __init__(
         self,

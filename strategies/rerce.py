@@ -214,6 +214,7 @@ class RERCE(Strategy):
     no_transfer_reason = "silent replies are only published so that their clients keep x_k; the model uses the uploads"
     local_rule: ClassVar[type[ProximalStep]] = ProximalStep
     """The rule that wraps the user's ``local``."""
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -356,6 +357,7 @@ class RERCECLU(RERCE):
 
     all_clients_participate = True
     local_rule = ContinualStep
+    works_on_any_device = True
 
     def __init__(
         self,

@@ -88,6 +88,7 @@ class SpiderBoost(Synchronous):
     """
 
     adds_noise = True  # a run then rejects `privacy`, which would add noise a second time
+    works_on_any_device = True
 
     def __init__(
         self,
@@ -143,7 +144,7 @@ class SpiderBoost(Synchronous):
         sent = widened(torch.stack([reply["gradient"] for reply in replies] or [torch.zeros_like(x)]))
         norms = row_norms(sent).clamp_min(torch.finfo(sent.dtype).tiny)
         clipped = sent * (largest_norm / norms).clamp_max(1)
-        normal = torch.from_numpy(fed.rng("noise", self.draws).normal(len(x))).to(sent.dtype)  # new in each round
+        normal = torch.from_numpy(fed.rng("noise", self.draws).normal(len(x))).to(sent)  # new in each round
         estimate = clipped.sum(dim=0) / b + self.noise * largest_norm / b * normal
         self.v = estimate if self.previous is None else self.v + estimate
         self.previous = None if fed.round % self.period == 0 else x

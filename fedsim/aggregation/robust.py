@@ -242,7 +242,8 @@ class Bulyan(RuleWithAttackers):
         while len(selected) < max(1, len(x) - 2 * f):
             best = int(krum_scores(squares[remaining][:, remaining], f).argmin())
             selected.append(remaining.pop(best))
-        x, w, s = x[selected], w[selected], s[selected]
+        rows = torch.tensor(selected, device=x.device)
+        x, w, s = x[rows], w[rows], s[rows]
         by_distance = (x - weighted_median(x, w * s)).abs().sort(dim=0, stable=True).indices
         nearest = by_distance[: max(1, len(selected) - 2 * f)]
         return (w[nearest] * s[nearest] * x.gather(0, nearest)).sum(dim=0) / w[nearest].sum(dim=0)

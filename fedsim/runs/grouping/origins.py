@@ -11,7 +11,7 @@ from typing import Any
 from fedsim.core import __version__
 from fedsim.core.messages.name_lists import shortened
 from fedsim.core.messages.warning_kinds import Warned, about
-from fedsim.core.records.gpu_keys import GPU_KEYS
+from fedsim.core.records.gpu_keys import GPU_KEYS, SERVER_DEVICE
 from fedsim.core.records.release_keys import BEGUN_BY, FALSE_EPSILON
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
@@ -210,6 +210,8 @@ def _origin(run: Run) -> dict[str, Any]:
     origin["matrix products"] = manifest.get("matrix_products")
     origin["kernel"] = execution.get("kernel") if isinstance(execution, Mapping) else None
     origin |= _gpus(manifest)
+    if isinstance(execution, Mapping) and "device" in execution:
+        origin["the server's device"] = execution.get(SERVER_DEVICE, "cpu")
     if "code_sha256" in manifest:  # strategies are compared one by one, because each run uses only some
         origin["code"] = str(entry_of(manifest, STRATEGIES).get("others_sha256", manifest["code_sha256"]))[:8]
     return origin

@@ -100,6 +100,8 @@ def _obstacles(sim: Simulation, observer: Any) -> Iterator[str]:
     """Yield the reasons why the server must stay in main memory."""
     if not isinstance(sim.pool, InlinePool):
         yield "only the inline pool shares its GPU with the server"
+    elif type(sim.pool) is not InlinePool and not _declares(sim.pool):
+        yield _undeclared(sim.pool)
     for name in DECLARING_PARTS:
         for part in find(sim, name):
             yield from _obstacles_of_part(part)
