@@ -170,7 +170,7 @@ def _sparse_product(mixing_matrix: Tensor, device: torch.device) -> Callable[[Te
     places_in_rows = torch.arange(len(rows)) - torch.searchsorted(rows, rows)
     order, counts = places_in_rows.argsort(stable=True), places_in_rows.bincount().tolist()
     indices, weights = moved(matrix.indices()[:, order], device), moved(matrix.values()[order], device)
-    terms = list(zip(indices.split(counts, dim=1), weights.split(counts), strict=True))
+    terms = list(zip(torch.split(indices, counts, dim=1), torch.split(weights, counts), strict=True))
 
     def product(models: Tensor) -> Tensor:
         total = torch.zeros_like(models)
