@@ -167,6 +167,8 @@ class Actors:
         assert self._placement is not None
         placed = self._actor_class.options(**self._placement.options(number))
         actor = placed.remote(*self._arguments, **self._surroundings)
+        if self._placement.holds_resources:  # their release sends SIGTERM, which may arrive before Ray's kill
+            actor.exit_quietly.remote()
         return actor, self._request_info(actor)
 
     def _request_info(self, actor: Any) -> Any:

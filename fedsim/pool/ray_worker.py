@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import platform
+import signal
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -118,6 +119,10 @@ class Worker:
         self._first_warnings = tuple(warned)
         self._arithmetic |= gpu_identity(arguments[3])
         self._must_unpack = False
+
+    def exit_quietly(self) -> None:
+        """Let SIGTERM end this process at once. Ray's handler raises an exception, which may print a traceback."""
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def receive(self, name: str, module: Parts) -> None:
         """Take the packed module that a :class:`ModuleWantedError` has named."""

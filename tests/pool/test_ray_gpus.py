@@ -124,6 +124,29 @@ def test_a_running_ray_gives_an_even_share_or_the_named_gpu(tmp_path: Path) -> N
     in_namespaces(DECLARED + RUNNING_RAY, tmp_path)
 
 
+WHOLE_RUN = """
+import signal
+from fedsim.pool.connection import connect
+
+ray = import_ray()
+pool, handlers = RayPool(gpus_per_worker=0.25), set()
+
+def note(fed):
+    asked = (each.actor.__ray_call__.remote(lambda _: str(signal.getsignal(signal.SIGTERM))) for each in pool._handles)
+    handlers.update(ray.get(list(asked)))
+
+os.environ["SLURM_CPUS_PER_TASK"] = "1"
+with connect(ray, None, 2, gpus=2):
+    fedsim.simulate(fedsim.Asynchronous(), fedsim.Quadratic(), pool=pool, stop=fedsim.Stop(rounds=1), observer=note)
+    assert handlers == {str(signal.SIG_DFL)}
+    assert [each["state"] for each in ray.util.placement_group_table().values()] == ["REMOVED"] * 2
+"""
+
+
+def test_a_run_frees_its_gpus_without_a_traceback_of_a_worker(tmp_path: Path) -> None:
+    in_namespaces(DECLARED + WHOLE_RUN, tmp_path)
+
+
 PRIVATE_RAY = """
 ray = import_ray()
 os.environ["CUDA_VISIBLE_DEVICES"], torch.cuda.device_count = "MIG-a,MIG-b", lambda: 1
