@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from support import ROOT
+from support.second_device import pool_on_device, second_device
 from torch import nn
 
 import fedsim
@@ -157,6 +158,12 @@ def test_a_row_works(name: str, setting: Setting, monkeypatch: pytest.MonkeyPatc
     assert "clients are trained" in result.log
     assert (result.outside is not None) == (name in ("scaffold_m", "fedadmm", "dfedsam_mgs"))
     assert speed_cells(name, result)[0][1] == "loop"
+
+
+def test_the_measurement_leaves_the_server_on_the_gpu(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user_models, "InlinePool", lambda device: pool_on_device())
+    with second_device():
+        assert "the server runs on " in measure_row("layerdrop", setting).log
 
 
 def test_the_cells_of_a_row() -> None:

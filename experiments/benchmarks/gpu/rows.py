@@ -78,7 +78,7 @@ class Result(NamedTuple):
 
     Attributes:
         timings: those of its run.
-        log: what its ``run.log`` says, which includes how the clients were trained.
+        log: what ``run.log`` and the pool say about the training.
         outside: share of fedsim's time outside the local steps; None if it was not measured.
         profile: summary of a profile of fedsim's turns; empty if none was made.
     """
@@ -107,7 +107,7 @@ def measure_row(name: str, setting: Setting, turns: int | None = None, profiles:
     torch.manual_seed(0)
     profile = cProfile.Profile() if profiles else None
     timings = _timed(row.case(setting), plan, setting.device, profile)
-    result = Result(timings, _messages(setting.out / "run.log"))
+    result = Result(timings, _messages(setting.out / "run.log", timings.how_trained))
     if row.one_step is not None:
         one_step = _timed(row.one_step(setting)._replace(rivals={}), plan, setting.device)
         result = result._replace(outside=share_outside_steps(result.timings, one_step))
@@ -132,10 +132,18 @@ def _timed(case: Case, plan: Plan, device: str, profile: cProfile.Profile | None
     return observer.timings
 
 
-def _messages(log: Path) -> str:
-    """Return the messages of a log in one line, without its wall times, which include the rivals' turns."""
-    messages = re.findall(r"^\S+ \S+ [A-Z]+ (.*)$", log.read_text(), flags=re.MULTILINE)
-    return ". ".join(each for each in messages if not each.startswith(("run begins", "run ends", "wall time")))
+def _messages(log: Path, how_trained: str) -> str:
+    """Return in one line the warnings of a log, its messages from the start of the training on, and the pool's text."""
+    messages, has_started = [], False
+    for level, message in re.findall(r"^\S+ \S+ ([A-Z]+) (.*)$", log.read_text(), flags=re.MULTILINE):
+        if message.startswith("wall time"):  # it includes the rivals' turns
+            break
+        has_started = has_started or message.startswith(("clients are trained", "the server runs"))
+        if has_started or level != "INFO":
+            messages.append(message)
+    if not any(message.endswith(how_trained) for message in messages):
+        messages.append(f"at the end, clients are trained {how_trained}")
+    return "; ".join(messages)
 
 
 def _summary(profile: cProfile.Profile) -> str:

@@ -93,11 +93,13 @@ class Timings:
 
     Attributes:
         turns: the timed turns.
+        how_trained: the pool's text on how it trains the clients, at the end of the run.
         peak_bytes: most memory that torch has reserved on the GPU, without the rivals' data, models and states.
     """
 
     turns: list[Turn] = field(default_factory=list)
     peak_bytes: int = 0
+    how_trained: str = ""
 
     @property
     def rivals(self) -> list[str]:
@@ -128,6 +130,8 @@ class Turns:
         rivals: by name, a function that makes the rival from the run's prepared problem.
         profile: is enabled during fedsim's turns; None for no profile.
     """
+
+    works_on_any_device = True  # otherwise this observer would keep the server in main memory
 
     def __init__(
         self, plan: Plan, device: str, rivals: Mapping[str, Callable[[Any], Rival]],
@@ -198,6 +202,7 @@ class Turns:
         self.timings.turns.append(turn)
 
     def _finish(self, sim: Simulation) -> None:
+        self.timings.how_trained = sim.pool.how_trained
         if self._has_memory_statistics:
             self.timings.peak_bytes = torch.cuda.max_memory_reserved(self.device) - self._rivals_bytes
         sim.stop("measured")
