@@ -12,7 +12,7 @@ from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_int
 from fedsim.core.errors import ConfigError, SimulationError
 from fedsim.core.randomness import Randomness
-from fedsim.core.tensors.gpu import GpuFlags, check_device, gpu_identity
+from fedsim.core.tensors.gpu import GpuFlags, check_device, gpu_identity, precision_identity
 from fedsim.problems import Problem
 from fedsim.training import TaskInput, TaskResult
 
@@ -103,7 +103,7 @@ class Pool(ABC):
             settings["deterministic"] = False
         if self.graphs:
             settings["graphs"] = True
-        settings |= gpu_identity(self.device)
+        settings |= gpu_identity(self.device) | precision_identity()
         if self.fused_attention:
             settings["fused_attention"] = True
         return settings

@@ -21,7 +21,6 @@ from torch.func import functional_call, vjp, vmap
 from typing_extensions import override
 
 from fedsim.core.tensors import step_losses
-from fedsim.core.tensors.gpu import reproducible
 from fedsim.core.tensors.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
@@ -249,7 +248,7 @@ class ClosedForm(Engine):
             torch.softmax(outputs, 1, out=gradient)
         self._report_losses(buffers, weights)
         if self.loss == "cross_entropy":
-            gradient.scatter_add_(1, buffers.targets.view(len(outputs), 1, -1), buffers.minus_one)
+            _subtract_labels(gradient, buffers.targets.view(len(outputs), 1, -1), buffers.minus_one)
         elif self.loss == "binary":
             # sigmoid(z) = (tanh(z / 2) + 1) / 2. The last few numbers of a row would get other bits from torch.sigmoid.
             torch.tanh(outputs * 0.5, out=gradient)
@@ -294,6 +293,16 @@ class ClosedForm(Engine):
         )
         self._buffers[k, size] = buffers
         return buffers
+
+
+def _subtract_labels(probabilities: Tensor, labels: Tensor, minus_one: Tensor) -> None:
+    """Subtract 1 from the probabilities ``[k, classes, size]`` of the labels ``[k, 1, size]``."""
+    if probabilities.is_cpu:
+        probabilities.scatter_add_(1, labels, minus_one)
+        return
+    # On a GPU, the deterministic `scatter_add_` sorts its indices.
+    classes = torch.arange(probabilities.shape[1], device=labels.device).unsqueeze(1)
+    probabilities.add_(classes == labels, alpha=-1)
 
 
 class SingleAsPair(Engine):
@@ -385,12 +394,7 @@ class Vmapped(Engine):
             return False
         # vmap cannot run some fused backward passes, such as GroupNorm's with mixed dtypes.
         self._builds_graph = self._trial_gradient(x, short, self.precision, builds_graph=False) is None
-        if self._ignores_padding(x, short, Batch(rows, scale)):
-            return True
-        if x.is_cpu or torch.are_deterministic_algorithms_enabled():
-            return False
-        with reproducible(x.device):  # the difference may only be the rounding of TF32
-            return self._ignores_padding(x, short, Batch(rows, scale))
+        return self._ignores_padding(x, short, Batch(rows, scale))
 
     def _ignores_padding(self, x: Tensor, short: Batch, with_padding: Batch) -> bool:
         # Autocast would hide small effects in its rounding errors.

@@ -5,3 +5,6 @@ GPU_KEYS = ("gpu", "cuda", "cudnn")
 
 SERVER_DEVICE = "server"
 """The key in ``execution`` with the kind of the server's device, unless that is the CPU."""
+
+PRECISION_KEYS = ("tf32", "half_sums")
+"""The keys of :func:`fedsim.core.tensors.gpu.precision_identity`."""

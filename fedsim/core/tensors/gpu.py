@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, NamedTuple
@@ -14,9 +14,16 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.core.records.gpu_keys import GPU_KEYS
+from fedsim.core.records.gpu_keys import GPU_KEYS, PRECISION_KEYS
 
 DEVICES = ("cpu", "cuda")
+
+_HALF_SUMS = {
+    "fp16 reduction": "allow_fp16_reduced_precision_reduction",
+    "bf16 reduction": "allow_bf16_reduced_precision_reduction",
+    "fp16 accumulation": "allow_fp16_accumulation",
+}
+"""Flags of ``torch.backends.cuda.matmul``."""
 
 
 def check_device(key: str, value: Any) -> str:
@@ -67,6 +74,16 @@ def gpu_identity(device: torch.device | str) -> dict[str, str]:
     return dict(zip(GPU_KEYS, map(str, values), strict=True))
 
 
+def precision_identity() -> dict[str, str]:
+    """Return the operations that torch's flags now let a GPU compute in TF32, and sum in half precision."""
+    backends: Any = torch.backends
+    matmul = backends.cuda.matmul
+    owners = {"matmul": matmul, "conv": backends.cudnn.conv, "rnn": backends.cudnn.rnn}
+    in_tf32 = [name for name, owner in owners.items() if owner.fp32_precision == "tf32"]
+    in_half = [name for name, flag in _HALF_SUMS.items() if getattr(matmul, flag)]
+    return dict(zip(PRECISION_KEYS, (", ".join(names) or "none" for names in (in_tf32, in_half)), strict=True))
+
+
 class GpuFlags(NamedTuple):
     """The settings of a pool that decide how a GPU computes."""
 
@@ -88,27 +105,24 @@ def reproducible(device: torch.device, fused_attention: bool = False, determinis
     """Within the block, let operations of torch on a GPU compute the same bits each time.
 
     Torch logs a warning for operations that cannot do this. On a CPU, or unless ``deterministic``, nothing changes.
+    TF32 follows torch's flags, as in a user's own loop.
     ``fused_attention`` allows the fused kernels of attention in training, whose gradients repeat only in
     :func:`~fedsim.core.tensors.gpu_errors.strict_mode`.
     """
     if device.type == "cpu" or not deterministic:
         yield
         return
-    # Without this setting, cuBLAS may add in a different order each time.
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     cudnn: Any = torch.backends.cudnn
     flags: list[tuple[Any, str, Any]] = [(cudnn, "benchmark", False), (cudnn, "deterministic", True)]
     # Otherwise torch fills each new tensor with NaN, which costs a kernel and changes no result of a correct program.
     flags.append((torch.utils.deterministic, "fill_uninitialized_memory", False))
-    try:
-        flags += [(cudnn, "allow_tf32", False)] if cudnn.allow_tf32 else []
-    except RuntimeError:  # torch rejects the older flag once a program has set one of these
-        flags += [(each, "fp32_precision", "ieee") for each in (cudnn.conv, cudnn.rnn)]
+    # `use_deterministic_algorithms` also sets this flag of the compiler, but takes a second to import it.
+    if hasattr(compiler := sys.modules.get("torch._inductor.config"), "deterministic"):
+        flags.append((compiler, "deterministic", True))
     with ExitStack() as restore:
-        before = torch.are_deterministic_algorithms_enabled()
-        warned_only = torch.is_deterministic_algorithms_warn_only_enabled()
-        restore.callback(torch.use_deterministic_algorithms, before, warn_only=warned_only)
-        torch.use_deterministic_algorithms(True, warn_only=warned_only or not before)
+        before = torch.get_deterministic_debug_mode()
+        restore.callback(torch.set_deterministic_debug_mode, before)
+        torch.set_deterministic_debug_mode(before or "warn")
         for owner, name, value in flags:
             restore.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, value)

@@ -11,7 +11,7 @@ from typing import Any
 from fedsim.core import __version__
 from fedsim.core.messages.name_lists import shortened
 from fedsim.core.messages.warning_kinds import Warned, about
-from fedsim.core.records.gpu_keys import GPU_KEYS, SERVER_DEVICE
+from fedsim.core.records.gpu_keys import GPU_KEYS, PRECISION_KEYS, SERVER_DEVICE
 from fedsim.core.records.release_keys import BEGUN_BY, FALSE_EPSILON
 from fedsim.runs.grouping.compared_settings import settings_of
 from fedsim.runs.grouping.folds import fold_of
@@ -33,7 +33,8 @@ MAXIMUM_NAMED = 3
 
 EARLIER_RELEASE = "runs are from an earlier release; CHANGELOG.md lists the results that were corrected since"
 
-_EVEN_IF_MISSING = ("fedsim", "python", "machine", "code", *GPU_KEYS, "fused_attention")
+_OF_GPUS = (*GPU_KEYS, *PRECISION_KEYS, "fused_attention")
+_EVEN_IF_MISSING = ("fedsim", "python", "machine", "code", *_OF_GPUS)
 
 
 def named_groups(labels: Sequence[str]) -> str:
@@ -224,7 +225,7 @@ def _gpus(manifest: Mapping[str, Any]) -> dict[str, str]:
     kinds = [manifest.get("execution"), *(workers if isinstance(workers, list) else ())]
     values = {
         key: sorted({str(each[key]) for each in kinds if isinstance(each, Mapping) and key in each})
-        for key in (*GPU_KEYS, "fused_attention")
+        for key in _OF_GPUS
     }
     return {key: " and ".join(each) for key, each in values.items() if each}
 
