@@ -19,7 +19,7 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.core.randomness import Randomness
-from fedsim.core.tensors.device_copies import Uploads, moved, readable
+from fedsim.core.tensors.device_copies import Uploads
 from fedsim.data.partitions import Iid
 from fedsim.pool.transport import pack, unpack
 from fedsim.strategies.scaffold import ScaffoldSteps
@@ -60,6 +60,12 @@ def problem_of(
     return problem
 
 
+def mean_of_labelled(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Without any label, its value and its gradient are NaN."""
+    losses = functional.cross_entropy(outputs.mT, targets, reduction="none")
+    return (losses.sum() + outputs.square().sum() / 100) / (targets != -100).sum()
+
+
 def tagging(**settings: Any) -> fedsim.Problem:
     return problem_of(nn.Embedding(3, 3), TOKENS, GAPS, "sequence", **settings)
 
@@ -82,7 +88,8 @@ PROBLEMS = STACKED | {
     "pixels": lambda: problem_of(nn.Conv2d(3, 3, 1), y=MASKS, targets="sequence"),
     "cropped pixels": lambda: problem_of(nn.Conv2d(3, 3, 1), y=MASKS, targets="sequence", augment=AUGMENT),
     "tokens": tagging,
-    "lazy tokens in parts": lambda: tagging(lazy=True, micro_batch=1),
+    "lazy tokens": lambda: tagging(lazy=True),
+    "tokens with an own loss": lambda: tagging(loss=mean_of_labelled),
     "next tokens": lambda: problem_of(Causal(3, 3), TOKENS, TOKENS, "sequence", loss="cross_entropy"),
 }
 
@@ -141,16 +148,6 @@ def test_the_steps_of_a_method_do_not_wait(method: str, monkeypatch: pytest.Monk
         return traffic.waits
 
     assert waits(4) == waits(2)
-
-
-def test_labels_that_were_changed_in_place_are_read_from_the_device() -> None:
-    with second_device():
-        for side in range(2):
-            labels = CLASSES.clone()
-            there = moved(labels, DEVICE)
-            assert readable(there) is labels
-            (labels, there)[side][0] = -100
-            assert readable(there) is there
 
 
 class Reversing(nn.Module):

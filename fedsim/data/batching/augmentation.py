@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,7 +12,6 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
-from fedsim.core.tensors.device_copies import mirrored
 from fedsim.data.batching.batches import moved
 from fedsim.data.preprocessing.labels import IGNORED
 
@@ -49,19 +47,23 @@ def augmented(images: Tensor, targets: Tensor, names: Sequence[str], seed: int) 
         names: some of ``AUGMENTATIONS``.
         seed: seed of the random numbers, which are drawn on the CPU, so that they are the same for all devices.
     """
-    generator = torch.Generator().manual_seed(seed)
+    return augmented_together(images, targets, names, [(len(images), seed)])
+
+
+def augmented_together(
+    images: Tensor, targets: Tensor, names: Sequence[str], batches: Sequence[tuple[int, int]]
+) -> tuple[Tensor, Tensor]:
+    """Return :func:`augmented` of several consecutive batches, given the length and the seed of each."""
     n, size = len(images), images.shape[-2:]
     borders = [max(1, each // BORDER) if "crop" in names else 0 for each in size]
+    tops, lefts, coins = _draws(batches, borders)
     # The rows [n, height] and columns [n, width] of the padded image that each result has.
-    rows, columns = (
-        torch.arange(length) + torch.randint(2 * border + 1, (n, 1), generator=generator)
-        for length, border in zip(size, borders, strict=True)
-    )
+    rows, columns = torch.arange(size[0]) + tops, torch.arange(size[1]) + lefts
     if "flip" in names:
-        columns = columns.where(torch.rand(n, 1, generator=generator) < 0.5, columns.flip(1))
+        columns = columns.where(coins < 0.5, columns.flip(1))
     rows, columns = moved((rows, columns), images.device)
 
-    def cut(batch: Tensor, rows: Tensor, columns: Tensor, padding: int = 0) -> Tensor:
+    def cut(batch: Tensor, padding: int = 0) -> Tensor:
         is_plain = type(batch) is Tensor and batch.is_cpu and batch.dtype is torch.float32 and not batch.requires_grad
         if is_plain and batch.numel() >= n * SLICED_FROM:
             return _sliced(batch, rows, columns, borders)
@@ -71,13 +73,22 @@ def augmented(images: Tensor, targets: Tensor, names: Sequence[str], seed: int) 
         return channels.gather(2, pixels.expand(-1, channels.shape[1], -1)).view(batch.shape)
 
     if targets.ndim < 3:
-        return cut(images, rows, columns), targets
+        return cut(images), targets
     if targets.shape[-2:] != size:
         raise ConfigError(
             f"data.augment: masks {list(targets.shape[1:])} must have the size of their images, {list(size)}"
         )
-    cut_masks = partial(cut, padding=IGNORED if targets.dtype is torch.int64 else 0)
-    return cut(images, rows, columns), mirrored(cut_masks, targets, rows, columns)
+    return cut(images), cut(targets, padding=IGNORED if targets.dtype is torch.int64 else 0)
+
+
+def _draws(batches: Sequence[tuple[int, int]], borders: Sequence[int]) -> list[Tensor]:
+    """Return the first row, the first column and a uniform number for each image of some batches, each ``[n, 1]``."""
+    generator, drawn = torch.Generator(), []
+    for length, seed in batches:
+        generator.manual_seed(seed)
+        corners = [torch.randint(2 * border + 1, (length, 1), generator=generator) for border in borders]
+        drawn.append((*corners, torch.rand(length, 1, generator=generator)))
+    return [torch.cat(parts) for parts in zip(*drawn, strict=True)]
 
 
 def _sliced(batch: Tensor, rows: Tensor, columns: Tensor, borders: Sequence[int]) -> Tensor:

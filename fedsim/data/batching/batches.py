@@ -97,7 +97,7 @@ def _copy(tensor: Tensor) -> Tensor:
     is_plain = tensor.is_cpu and tensor.layout is torch.strided and tensor.is_contiguous()
     if is_plain and (skipped := tensor.data_ptr() % ALIGNED // tensor.itemsize):
         return tensor.new_empty(skipped + tensor.numel())[skipped:].view(tensor.shape).copy_(tensor)
-    return device_copies.mirrored(torch.clone, tensor)
+    return tensor.clone()
 
 
 def plain(tensor: Tensor) -> Tensor:

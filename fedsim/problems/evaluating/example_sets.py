@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.core.tensors.device_copies import mirrored
 from fedsim.data.batching.batches import map_tensors, moved
 from fedsim.data.batching.examples import Examples
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, batch_rows, read_batches
@@ -91,7 +90,7 @@ class _InTensors(ExampleSet):
 
     @override
     def read(self, rows: Tensor, seed: int = 0) -> Pair:
-        return _select(self.x, rows), mirrored(_select, self.y, rows)
+        return _select(self.x, rows), _select(self.y, rows)
 
     @override
     def subset(self, rows: Tensor) -> ExampleSet:

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.tensors import step_losses
-from fedsim.core.tensors.device_copies import readable
 from fedsim.problems.scoring.measures import Measure, label_counts
 
 
@@ -17,12 +16,14 @@ def weight_in_mean(loss: Measure, targets: Tensor, shift: bool) -> float:
     """Return the number by which the mean loss of a batch divides: its labels, or the weights of their classes."""
     if targets.dtype is not torch.int64:
         return float(targets.numel())
-    targets, function = readable(targets), loss.function
+    function = loss.function
     if shift:
         targets = targets[:, 1:]
     if (type(function) is nn.CrossEntropyLoss or type(function) is nn.NLLLoss) and function.reduction == "mean":
         labels = targets[targets != function.ignore_index].cpu()
         return float(len(labels) if function.weight is None else function.weight.cpu().double()[labels].sum())
+    if targets.ndim == 1:  # counting would wait for a GPU
+        return float(len(targets))
     return float(label_counts(targets).sum())
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from fedsim.core.tensors.device_copies import moved
+from fedsim.core.tensors.device_copies import constants
 from fedsim.data.preprocessing.given import FLOATS
 
 
@@ -30,7 +30,7 @@ class GivenForm(NamedTuple):
         """Return the labels for some targets, given the dtype of floats."""
         labels = targets
         if self.values:
-            labels = moved(torch.tensor(self.values), targets.device).gather(0, targets)
+            labels = constants(self.values, targets.device).gather(0, targets)
         if self.columns:
             labels = labels[:, None]
         if self.columns > 1:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.tensors.device_copies import moved
+from fedsim.core.tensors.device_copies import constants
 from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
 from fedsim.data.preprocessing.encoding import Encoding
@@ -139,7 +139,7 @@ class LabelFit:
 
     def relabelled(self, targets: Tensor) -> Tensor:
         """Return the entry of ``of_loss`` for each target that has a label."""
-        table = moved(torch.tensor(self.of_loss), targets.device)
+        table = constants(self.of_loss, targets.device)
         return table[targets.clamp_min(0)].where(targets != IGNORED, IGNORED)
 
     def metric(self, measure: Measure) -> Measure:
@@ -197,7 +197,7 @@ def _weighted(loss: MeasureFunction, weights: tuple[float, ...], outputs: Tensor
 
 
 def _like(losses: Tensor, weights: tuple[float, ...]) -> Tensor:
-    return moved(torch.tensor(weights, dtype=losses.dtype), losses.device)  # `new_tensor` would wait for a GPU
+    return constants(weights, losses.device, losses.dtype)
 
 
 def _has_tags(data: Dataset) -> bool:

@@ -11,14 +11,14 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_number
 from fedsim.core.errors import ConfigError, error_text
-from fedsim.core.tensors.device_copies import moved
+from fedsim.core.tensors.device_copies import constants
 from fedsim.core.vectors import same_values
 from fedsim.problems.scoring.measures import (
     Measure,
     MeasureFunction,
     example_means,
-    has_ignored,
     label_counts,
+    may_have_ignored,
     measure_by_name,
     measure_name,
 )
@@ -42,13 +42,13 @@ class CrossEntropy:
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return one number for each example, ``[n]``."""
-        if has_ignored(targets):
+        if may_have_ignored(targets):
             return self._of_labelled(outputs, targets)
         if outputs.ndim > 2:
             outputs = outputs.movedim(-1, 1)  # torch expects the classes before the positions
         weights = None
         if self.weights is not None:
-            weights = moved(torch.tensor(self.weights, dtype=outputs.dtype), outputs.device)
+            weights = constants(self.weights, outputs.device, outputs.dtype)
             weights = weights / weights.mean()
         losses = functional.cross_entropy(outputs, targets, weights, reduction="none", label_smoothing=self.smoothing)
         return example_means(losses)

@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.errors import ListForNumberError
-from fedsim.core.tensors.device_copies import moved
+from fedsim.core.tensors.device_copies import constants
 from fedsim.problems.scoring.concordance import concordance
 from fedsim.problems.scoring.measures import Measure
 
@@ -41,7 +41,7 @@ def discrete_hazard(outputs: Tensor, targets: Tensor, ends: Sequence[float] = ()
     duration counts as censored.
     """
     durations, events = targets[:, :1], targets[:, 1:]
-    limits = moved(torch.tensor([-1, *ends], dtype=targets.dtype), targets.device)
+    limits = constants([-1, *ends], targets.device, targets.dtype)
     has_entered = durations > limits[:-1]
     is_event = events * (durations <= limits[1:])
     return ((functional.softplus(outputs) - is_event * outputs) * has_entered).sum(1)

@@ -20,7 +20,6 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from fedsim.core.errors import ConfigError, error_text, warn_once
-from fedsim.core.tensors.device_copies import mirrored
 from fedsim.data.batching.batches import Inputs, copied
 from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.torch_modules.named_gpu import reject_named_gpu
@@ -94,7 +93,7 @@ class ModuleCall:
         returned = self.returned(module, inputs, targets)
         outputs = self.outputs_in(returned)
         if self.shift:  # the targets are shifted, because a slice of the logits would be copied
-            targets = mirrored(lambda labels: functional.pad(labels[:, 1:], (0, 1), value=IGNORED), targets)
+            targets = functional.pad(targets[:, 1:], (0, 1), value=IGNORED)
         if self.aligns(outputs, targets):
             outputs = outputs.movedim(1, -1) if targets.dtype is torch.int64 else outputs.squeeze(1)
         return Forward(outputs, targets, part_of(returned, "loss").mean() if self.own_loss else None, returned)

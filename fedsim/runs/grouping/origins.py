@@ -224,8 +224,7 @@ def _gpus(manifest: Mapping[str, Any]) -> dict[str, str]:
     workers = pool.get("workers") if isinstance(pool, Mapping) else None
     kinds = [manifest.get("execution"), *(workers if isinstance(workers, list) else ())]
     values = {
-        key: sorted({str(each[key]) for each in kinds if isinstance(each, Mapping) and key in each})
-        for key in _OF_GPUS
+        key: sorted({str(each[key]) for each in kinds if isinstance(each, Mapping) and key in each}) for key in _OF_GPUS
     }
     return {key: " and ".join(each) for key, each in values.items() if each}
 
