@@ -2,7 +2,7 @@
 
 To look at the runs of a release, unpack them with ``tar xf``.
 
-The releases 1f05eae, 0.1.0 and 0.13.0 have the formats 0, 1 and 2. Of those between them, only the runs are kept that
+The releases 1f05eae, 0.1.0, 0.13.0 and 0.14.0 have the formats 0 to 3. Of the others, only the runs are kept that
 show a branch of the steps in ``fedsim/formats``.
 """
 
