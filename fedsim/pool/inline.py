@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+import torch
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
@@ -25,8 +26,8 @@ from fedsim.problems import Problem
 from fedsim.problems.evaluating.evaluator import Assistance
 from fedsim.training import TaskInput, TaskResult, Trainer
 from fedsim.training.backend import trainer_for
-from fedsim.training.engines import MAX_PARAMETERS
-from fedsim.training.interfaces import MAX_CLIENTS
+from fedsim.training.interfaces import stack_on_gpu
+from fedsim.training.renewal import renewed_trainer
 from fedsim.training.threads import ThreadedTrainer, threaded_trainer
 
 logger = logging.getLogger("fedsim")
@@ -98,7 +99,10 @@ class InlinePool(Pool):
         new_trainer = partial(
             trainer_for, randomness=randomness, device=self.device, kernel=self.kernel, flags=self._gpu_flags
         )
-        self._trainer = threaded_trainer(new_trainer, problem, copied_jobs, self._threads, self.thread_safe)
+        if self.device == "cpu":
+            self._trainer = threaded_trainer(new_trainer, problem, copied_jobs, self._threads, self.thread_safe)
+        else:
+            self._trainer = renewed_trainer(new_trainer, problem, copied_jobs, torch.device(self.device))
         self._opened, self._spared_seconds = time.monotonic(), 0.0
         self.how_trained = self._trainer.how_trained
         if isinstance(self._trainer, ThreadedTrainer) and (count := self._threads.count) > 1:
@@ -108,13 +112,12 @@ class InlinePool(Pool):
     @property
     def _trains_in_stacks(self) -> bool:
         """Whether this pool is open, and trains the tasks of a group as a stack."""
-        return bool(getattr(self._trainer, "engines", None))
+        return self._trainer is not None and self._trainer.makes_stacks
 
     @override
     def tasks_at_once(self, model_bytes: int) -> int | None:
         if self.device != "cpu" and self._trains_in_stacks:
-            # One full stack. Its size changes the last bits, so it depends on the configuration only.
-            return max(1, min(MAX_CLIENTS, 4 * MAX_PARAMETERS // model_bytes))
+            return stack_on_gpu(model_bytes)
         # A stack of one task may be computed with a second row, see `SingleAsPair`.
         for_one = max(2 if self._trains_in_stacks else 1, BYTES_AT_ONCE // model_bytes)
         return for_one * self._trainer.threads_in_memory() if isinstance(self._trainer, ThreadedTrainer) else for_one

@@ -169,6 +169,13 @@ class StackBatches:
                 stop_if_cancelled()
                 yield batch[:count]
 
+    def unpadded_rows(self) -> Iterator[list[Integers]]:
+        """Yield for each step the examples of each client that still trains, without padding."""
+        for examples, counts, running in self._array_blocks():
+            for rows, lengths, k in zip(examples, counts.tolist(), running.tolist(), strict=True):
+                stop_if_cancelled()
+                yield [row[:length] for row, length in zip(rows[:k], lengths, strict=False)]
+
     def _array_blocks(self) -> Iterator[tuple[Integers, Integers, Integers]]:
         """Yield for each block the result of :meth:`_padded_batches`, and how many clients train in each step."""
         total_steps = int(self.steps[0])  # the first client has the most steps

@@ -39,6 +39,7 @@ class TrainerByJob(Trainer):
         self.how_trained = " or ".join(dict.fromkeys(each.how_trained for each in self._trainers.values()))
         # Pools plan their threads and memory by these.
         self.problem, self.engines, self.device = first.problem, first.engines, first.device
+        self.makes_stacks = first.makes_stacks
 
     @override
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:

@@ -187,6 +187,12 @@ class StackContext(Context):
             return torch.cat([x[row], self.statistics[row]])
         return x[row]
 
+    def _seed_of_copies(self, x: Tensor, client: int, begin: int) -> int:
+        """Return the seed of the model's random numbers for :meth:`grad_of_part` at one client's parameters."""
+        # Clients with the same examples must draw the same numbers, but others in the next round, at another model.
+        model = crc32(x.cpu().contiguous().view(torch.uint8).numpy().data)
+        return self._randomness("gradient noise of copies", client, begin, model).torch_seed()
+
     @abstractmethod
     def _positions_in(self, batch: Any, row: int) -> Integers:
         """Return the examples of a client in its mini-batch, as positions among all examples of the client."""
@@ -261,10 +267,7 @@ class ProblemContext(StackContext):
 
     @override
     def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
-        # Clients with the same examples must draw the same numbers, but others in the next round, at another model.
-        model = crc32(x.cpu().contiguous().view(torch.uint8).numpy().data)
-        seed = self._randomness("gradient noise of copies", client, begin, model).torch_seed()
-        part = torch.arange(begin, end)
+        seed, part = self._seed_of_copies(x, client, begin), torch.arange(begin, end)
         return self._gradient(x, None, lambda x, *_: (self._own_loss or self._problem).gradient(x, client, part, seed))
 
     @override

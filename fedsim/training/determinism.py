@@ -53,6 +53,10 @@ class Determinism:
             result.special_cases = tuple(sorted(self.cases))
         return results
 
+    def holds(self) -> bool:
+        """Return whether all operations so far repeat their bits."""
+        return self.flags.deterministic and NOT_DETERMINISTIC not in self.cases
+
     def computed(self, compute: Callable[[], _Result], is_strict: bool = True) -> _Result:
         """Return the result of ``compute`` under the pool's flags. It may be called twice, and must not return None."""
         with self.flags.applied(self.device), on_alert(partial(self.cases.add, NOT_DETERMINISTIC)):

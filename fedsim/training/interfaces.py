@@ -24,6 +24,8 @@ class Trainer(ABC):
 
     how_trained: str = "by the problem itself"
     """How clients are trained, for ``run.log``."""
+    makes_stacks: bool = False
+    """Whether several tasks may be trained in one stack."""
 
     @abstractmethod
     def train(self, group: Sequence[TaskInput]) -> list[TaskResult]:
@@ -69,6 +71,18 @@ class EqualBits(Enum):
 MIN_CLIENTS, MAX_CLIENTS = 2, 128
 """Limits of :meth:`Engine.max_clients` on a CPU, for very large and for very small models. On a GPU, the smallest value
 is 1."""
+
+
+STACK_BYTES = 2**29
+"""The largest size of the parameters in a stack on a GPU. A local rule needs about eight times as much."""
+
+
+def stack_on_gpu(model_bytes: int) -> int:
+    """Return the largest number of clients in a stack of modules on a GPU.
+
+    It does not depend on the free memory, because it may change the last bits of a rule's norms and sums.
+    """
+    return max(1, min(MAX_CLIENTS, STACK_BYTES // max(model_bytes, 1)))
 
 
 class Engine(ABC):

@@ -117,6 +117,7 @@ class ThreadedTrainer(Trainer):
         threads: Threads, is_thread_safe: bool,
     ) -> None:  # fmt: skip
         self.how_trained, self.engines = trainer.how_trained, trainer.engines
+        self.makes_stacks = trainer.makes_stacks
         self.why_one_thread, self.needs_statement = "", False
         self._trainers: list[Trainer] = [trainer]
         self._make, self._problem, self._jobs, self._threads = make, problem, jobs, threads

@@ -6,13 +6,13 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from support import checked
 from support.every_strategy import run
+from support.graph_problems import mean_of_labelled
 from support.second_device import DEVICE, Traffic, second_device
 from torch import Tensor, nn
 from torch.nn import functional
@@ -20,6 +20,7 @@ from torch.nn import functional
 import fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.device_copies import Uploads
+from fedsim.core.tensors.gpu import GpuFlags
 from fedsim.data.partitions import Iid
 from fedsim.pool.transport import pack, unpack
 from fedsim.strategies.scaffold import ScaffoldSteps
@@ -42,7 +43,7 @@ def cnn(middle: nn.Module | None = None, outputs: int = 3) -> nn.Module:
 class Causal(nn.Embedding):
     def forward(self, x: Tensor, labels: Tensor) -> Any:
         logits = super().forward(x)
-        return SimpleNamespace(logits=logits, loss=functional.cross_entropy(logits[:, :-1].mT, labels[:, 1:]))
+        return {"logits": logits, "loss": functional.cross_entropy(logits[:, :-1].mT, labels[:, 1:])}
 
 
 def problem_of(
@@ -60,17 +61,11 @@ def problem_of(
     return problem
 
 
-def mean_of_labelled(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Without any label, its value and its gradient are NaN."""
-    losses = functional.cross_entropy(outputs.mT, targets, reduction="none")
-    return (losses.sum() + outputs.square().sum() / 100) / (targets != -100).sum()
-
-
 def tagging(**settings: Any) -> fedsim.Problem:
     return problem_of(nn.Embedding(3, 3), TOKENS, GAPS, "sequence", **settings)
 
 
-STACKED: dict[str, Callable[[], fedsim.Problem]] = {
+PROBLEMS: dict[str, Callable[[], fedsim.Problem]] = {
     "chain": lambda: problem_of(nn.Sequential(nn.Flatten(), nn.Linear(192, 3))),
     "GroupNorm": lambda: problem_of(cnn()),
     "private head": lambda: problem_of(cnn(outputs=3).append(nn.Linear(3, 3)), private="head", client_test=0.2),
@@ -79,8 +74,6 @@ STACKED: dict[str, Callable[[], fedsim.Problem]] = {
     "several labels": lambda: problem_of(cnn(), y=TOKENS[:, :3] > 0, targets="multilabel"),
     "numbers": lambda: problem_of(cnn(outputs=1), y=NUMBERS, targets="numbers"),
     "hazard": lambda: problem_of(cnn(outputs=2), y=SURVIVAL, targets="survival", loss="discrete_hazard", intervals=2),
-}
-PROBLEMS = STACKED | {
     "augmentation": lambda: problem_of(cnn(nn.ReLU()), augment=AUGMENT),
     "BatchNorm": lambda: problem_of(cnn(nn.BatchNorm2d(4))),
     "class weights": lambda: problem_of(cnn(), class_weights=WEIGHTS, micro_batch=1),
@@ -108,19 +101,22 @@ def assert_agree(found: list[TaskResult], expected: list[TaskResult]) -> None:
 # ---- steps -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("graphs", [False, True])
 @pytest.mark.parametrize("name", PROBLEMS)
-def test_more_steps_add_no_waits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_more_steps_add_no_waits(name: str, graphs: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fedsim.training.lanes.lanes.MISSES", 1)
     monkeypatch.setattr("fedsim.core.tensors.step_losses._STEPS_AT_ONCE", 2)
     monkeypatch.setattr("fedsim.training.batches.EXAMPLES_AT_ONCE", 1)
     problem, jobs, waits = PROBLEMS[name](), {"train": fedsim.LocalSGD(batch_size=2, clip=1, momentum=0.5)}, []
     expected = trainer_for(problem, jobs, Randomness(0)).train(tasks_of(problem, 5)[:2])
     with second_device():
-        trainer = trainer_for(problem, jobs, Randomness(0), DEVICE)
-        for steps in (1, 1, 5):  # the first tasks include trials
+        trainer = trainer_for(problem, jobs, Randomness(0), DEVICE, flags=GpuFlags(graphs=graphs))
+        for steps in (9, 1, 5):  # the first tasks include trials, and check the first replays
             with Traffic() as traffic:
                 found = trainer.train(tasks_of(problem, steps)[:2])
             waits.append(traffic.waits)
-    assert trainer.how_trained.startswith("in stacks" if name in STACKED else "one by one")
+    has_graphs = graphs and name != "chain" and not problem.micro_batch
+    assert (trainer.how_trained == "in stacks, by CUDA graphs") == has_graphs
     assert waits[2] == waits[1]
     assert_agree(found, expected)
 
@@ -165,7 +161,7 @@ def test_a_stack_has_fused_backward_passes_and_calls_hooks() -> None:
         trainer.train(tasks_of(problem, 1))
         calls.clear()
         found = trainer.train(tasks_of(problem, 2))
-    assert trainer.how_trained == "in stacks, by vmap"
+    assert trainer.how_trained.startswith("in stacks, by vmap")
     assert calls["native_group_norm_backward", True] == 2  # one in each step, for all clients
     assert_agree(found, expected)
 
@@ -197,7 +193,7 @@ def test_tasks_copy_only_their_inputs_and_results(name: str, way: str) -> None:
         with Traffic() as traffic:
             found = [result for group in groups for result in trainer.train(group)]
     vectors = {kind: sum(round(each / size) for each in sizes) for kind, sizes in traffic.sizes.items()}
-    messages = 1 if name in STACKED and way != "alone" else 3
+    messages = 3 if way == "alone" else 1
     assert vectors == {"up": 1 + messages + 3, "down": 3 * 3, "host": 0}
     assert all(result.finite for result in found)
     assert_agree(found, expected)

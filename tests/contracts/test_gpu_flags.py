@@ -72,8 +72,28 @@ def test_training_and_evaluation_keep_the_flags_only_on_request(is_free: bool) -
     SEEN.clear()
     with second_device():
         run = simulate(Watching(4, 3), pool=on_device(not is_free))
-    assert {(training, is_free, is_free, is_free) for training in (False, True)} == SEEN
+    assert {(training, is_free, True, is_free) for training in (False, True)} == SEEN
     assert is_marked(run) == ("deterministic" in run.manifest["execution"]) == is_free
+
+
+def test_tf32_follows_the_flags_of_torch_and_is_part_of_a_run(tmp_path: Path) -> None:
+    def interrupt(sim: Any) -> None:
+        if sim.version:
+            raise Interrupted("test", signal.SIGINT)
+
+    model, out = Watching(4, 3), tmp_path / "run"
+    with second_device():
+        default = simulate(model, pool=on_device(True))
+        with pytest.raises(Interrupted):
+            simulate(model, pool=on_device(True), out=out, observer=interrupt)
+        CUDNN.allow_tf32 = False
+        torch.set_float32_matmul_precision("high")
+        SEEN.clear()
+        other = simulate(model, pool=on_device(True))
+        with pytest.raises(ConfigError, match="tf32 conv, rnn -> matmul"):
+            simulate(model, pool=on_device(True), out=out, resume=True)
+    assert {allows_tf32 for _, _, allows_tf32, _ in SEEN} == {False}
+    assert [run.manifest["execution"]["tf32"] for run in (default, other)] == ["conv, rnn", "matmul"]
 
 
 @pytest.mark.parametrize("first", [False, True])

@@ -41,7 +41,6 @@ def fail(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
         return result
 
     monkeypatch.setattr(stand_in, "compute", limited)
-    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # a run would leave it set
     with stand_in.second_device():
         yield shapes.append
 
@@ -153,6 +152,7 @@ def test_a_stack_whose_inputs_do_not_fit_is_divided(fail, caplog) -> None:
 @pytest.mark.parametrize("shape", [(6, 4), (SIZE,), (1, 1)])
 def test_a_model_or_a_start_that_does_not_fit_is_one_line(shape: tuple[int, ...], fail) -> None:
     fail(shape)
+    fail((2, 1))  # the learning rates of a stack, after which its tasks are tried alone
     with pytest.raises((fedsim.ConfigError, fedsim.SimulationError), match="use a smaller model"):
         simulate(network(nn.Dropout()))
 

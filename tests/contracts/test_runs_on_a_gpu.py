@@ -186,13 +186,13 @@ def test_a_sweep_divides_its_members_among_the_gpus(
     assert shares.has_room(devices[0])
 
 
-def test_either_way_to_set_the_precision_of_convolutions_is_restored() -> None:
+def test_either_way_to_set_the_precision_of_convolutions_holds() -> None:
     cudnn, before = torch.backends.cudnn, torch.backends.cudnn.conv.fp32_precision
     try:
         for precision in (before, "ieee"):
             cudnn.conv.fp32_precision = precision
             with reproducible(torch.device("cuda")):
-                assert "tf32" not in (cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision)
+                assert cudnn.conv.fp32_precision == precision
                 assert not torch.backends.cuda.mem_efficient_sdp_enabled()
             assert cudnn.conv.fp32_precision == precision
     finally:

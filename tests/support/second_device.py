@@ -108,13 +108,13 @@ class Traffic(TorchDispatchMode):
 
     def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kind, kwargs = operation.overloadpacket, kwargs or {}
-        result = compute(operation, args, kwargs)
+        result = operation(*args, **kwargs)
         tensors = [each for each in tree_leaves((args, result)) if isinstance(each, Tensor)]
         places = {each.device for each in tensors}
         if places == {CPU}:
             if not operation.is_view and "empty" not in kind.__name__:
                 self.sizes["host"].append(max(each.numel() for each in tensors))
-        elif kind in (aten._to_copy, aten.copy_) and len(places) == 2:
+        elif kind in (aten._to_copy, aten.copy_) and len(places) == 2 and result.numel():
             self.sizes["down" if result.is_cpu else "up"].append(result.numel())
             # `moved` only takes its path without a wait for CUDA.
             if result.is_cpu or not (kwargs.get("non_blocking") or _caller() == "moved"):
@@ -159,11 +159,13 @@ class Functions(TorchFunctionMode):
 @contextmanager
 def second_device() -> Iterator[Counter[tuple[str, bool]]]:
     """Context in which ``DEVICE`` has values. It returns the calls that :class:`Operations` counts."""
-    with Functions(), Operations() as operations:
+    from support.recorded_graphs import recorded_graphs  # which imports this module
+
+    with recorded_graphs(), Functions(), Operations() as operations:
         yield operations.calls
 
 
-def pool_on_device() -> InlinePool:
-    pool = InlinePool()
+def pool_on_device(**settings: Any) -> InlinePool:
+    pool = InlinePool(**settings)
     pool.device = str(DEVICE)
     return pool

@@ -49,7 +49,7 @@ class Assistance:
         workers: given a model, returns ``Evaluator.measure_share`` of each of some workers. Its second argument
             computes all batches as one share in this process.
         device: the GPU that computes the forward passes; None for the CPU.
-        on_gpu: the problem's module on this GPU, from its first use.
+        on_gpu: the problem's module on this GPU from its first use, and the ``Snapshot`` of its original.
         is_thread_safe: whether the user has stated that the module is safe for threads.
         copies: for a module, its copies for other threads; None if it must stay on one thread.
         flags: the pool's settings for a GPU.

@@ -1,4 +1,4 @@
-"""Tells what a thread's copy of a module costs, and whether the module has changed since it was copied."""
+"""Tells what a copy of a module costs, and whether the module has changed since it was copied."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedsim.core.vectors import same_values
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.torch_modules.frozen import shared_weights
-from fedsim.problems.torch_modules.modules import global_hooks, parameter_hooks
+from fedsim.problems.torch_modules.modules import copy_with, global_hooks, parameter_hooks
 
 _DEPTH = 4
 """How many levels of containers and objects in the attributes of a layer are compared."""
@@ -25,13 +25,44 @@ def constant_bytes(module: nn.Module) -> int:
     return sum(each.numel() * each.element_size() for each in (*frozen, *plain, *module.buffers()))
 
 
+class Snapshot:
+    """A module and its loss as they are now. It tells when their copies on a GPU must be made again."""
+
+    def __init__(self, flat: FlatModule) -> None:
+        self._flat = flat
+        trained = {id(each): nn.Parameter(each.data) for each in flat.parameters}  # their values are not compared
+        self._copy = copy_with(flat.module, shared_weights(flat.module) | trained)
+        self._versions = self._frozen_versions()
+        self._loss = [dict(attributes) for attributes in self._attributes_of_loss()]
+
+    def _frozen_versions(self) -> list[int]:
+        """The copy shares the frozen weights, so only their versions show a change."""
+        return [each._version for each in self._flat._frozen.values()]
+
+    def _attributes_of_loss(self) -> list[dict[str, Any]]:
+        function = self._flat.loss.function
+        if isinstance(function, nn.Module):
+            return [vars(part) | part._buffers for part in function.modules()]
+        return [getattr(function, "__dict__", {})]
+
+    def is_outdated(self) -> bool:
+        """Return whether the user has changed the module or assigned an attribute of the loss since."""
+        if self._versions != self._frozen_versions() or _has_changed(self._flat, self._copy):
+            return True
+        return not _is_equal(self._attributes_of_loss(), self._loss, set(), _DEPTH)
+
+
 def is_outdated(copy: FlatModule, original: FlatModule) -> bool:
     """Return whether the original has other settings, hooks or constant tensors than its copy now.
 
     A user who holds the module may change it between rounds, for example to lower a temperature.
     """
-    ours, theirs = (list(each.module.modules()) for each in (original, copy))
-    if global_hooks() or len(ours) != len(theirs) or parameter_hooks(original.module) != parameter_hooks(copy.module):
+    return bool(global_hooks()) or _has_changed(original, copy.module)
+
+
+def _has_changed(original: FlatModule, copy: nn.Module) -> bool:
+    ours, theirs = list(original.module.modules()), list(copy.modules())
+    if len(ours) != len(theirs) or parameter_hooks(original.module) != parameter_hooks(copy):
         return True
     compared = {id(each) for _, _, each in original._places}  # their values are those of the latest task
     return not all(_is_equal(vars(a), vars(b), compared, _DEPTH) for a, b in zip(ours, theirs, strict=True))

@@ -5,12 +5,14 @@ The text of a function is not used, because a notebook may lack it or may have e
 
 from __future__ import annotations
 
+import builtins
 import dis
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import takewhile
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
 
 import torch
 
@@ -73,6 +75,29 @@ def uses_of(code: CodeType) -> Uses:
         keywords = (each for each in inner.co_consts if isinstance(each, tuple))
         uses.changes_tensors |= any(map(_WRITING_ARGUMENTS.intersection, keywords))
     return uses
+
+
+class Variable(NamedTuple):
+    """A global or outer variable that a function reads."""
+
+    path: list[str]
+    """Its name, after those of the Python modules through which it is reached, as in ``torch.nn.functional.relu``."""
+    holder: ModuleType | None
+    """The last of these modules; None if the function names the variable itself."""
+    value: Any
+
+
+def variables_of(function: FunctionType, uses: Uses) -> Iterator[Variable]:
+    """Yield the ``uses.variables`` of a function with their present values."""
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    for name, *attributes in uses.variables:
+        found = function.__globals__.get(name, getattr(builtins, name, None))
+        found = cells[name].cell_contents if name in cells else found
+        path, holder = [name], None
+        while isinstance(found, ModuleType) and attributes:
+            path.append(attributes.pop(0))
+            holder, found = found, getattr(found, path[-1], None)
+        yield Variable(path, holder, found)
 
 
 def _with_inner(code: CodeType) -> Iterator[CodeType]:

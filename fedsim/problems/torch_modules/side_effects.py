@@ -28,7 +28,6 @@ from types import (
     FunctionType,
     MethodDescriptorType,
     MethodType,
-    ModuleType,
     SimpleNamespace,
     WrapperDescriptorType,
 )
@@ -39,7 +38,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.user_code.introspection import attributes_of, is_user_code
-from fedsim.problems.torch_modules.instructions import Uses, uses_of
+from fedsim.problems.torch_modules.instructions import Uses, uses_of, variables_of
 from fedsim.problems.torch_modules.modules import global_hooks, has_gradient_hooks
 
 LIBRARIES = ("torch.nn.modules.", "fedsim.problems.", "transformers.", "peft.", "einops.layers")
@@ -275,14 +274,7 @@ class _Check:
     def variables(self, function: FunctionType, uses: Uses) -> None:
         """Check the global and outer variables that a function reads."""
         code = function.__code__
-        cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
-        for name, *attributes in uses.variables:
-            found = function.__globals__.get(name, getattr(builtins, name, None))
-            found = cells[name].cell_contents if name in cells else found
-            path = [name]
-            while isinstance(found, ModuleType) and attributes:
-                path.append(attributes.pop(0))
-                found = getattr(found, path[-1], None)
+        for path, _, found in variables_of(function, uses):
             try:
                 self.value(found, path[-1], is_copied=False)
             except _SideEffectError:
