@@ -12,7 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from support import module_zoo
 from support.graph_problems import (
+    IMAGES,
     TOKENS,
     Recurrent,
     Tempered,
@@ -28,8 +30,10 @@ from torch.nn import functional
 import fedsim
 from fedsim.core.randomness import torch_seeded
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.training.lanes import lanes
 
 SCALE = 1.0
+OUTSIDE_THE_STAND_IN = ("transposing", "moved weights")
 
 
 class LayerDrop(nn.Module):
@@ -169,6 +173,22 @@ def test_code_that_the_user_vouches_for_is_captured(device: torch.device, replay
     found = trained(make, pool_on(device, thread_safe=True))
     assert replays.total() > 5
     assert_results_agree(found, trained(make, pool_on(device, graphs=False)), 1e-3)
+
+
+@pytest.mark.parametrize("name", module_zoo.MODULES)
+def test_a_module_that_changes_its_weights_or_gradients_trains_as_without_graphs(
+    name: str, device, monkeypatch
+) -> None:
+    if device.type != "cuda" and name in OUTSIDE_THE_STAND_IN:
+        pytest.skip("the stand-in cannot give a tensor other memory in this way")
+    monkeypatch.setattr(lanes, "MISSES", 1)
+
+    def make() -> fedsim.Problem:
+        return problem_of(module_zoo.new_module(name, 0), IMAGES[:, :, :4, :4])
+
+    with module_zoo.hooks_of(name):
+        found = trained(make, pool_on(device, thread_safe=True), steps=5)
+        assert_results_agree(found, trained(make, pool_on(device, graphs=False), steps=5), 1e-3)
 
 
 class ReadingShortBatches(nn.Module):

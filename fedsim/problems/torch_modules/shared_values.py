@@ -18,15 +18,19 @@ from torch import nn
 
 from fedsim.core.user_code.introspection import attributes_of, is_user_code, is_users
 from fedsim.problems.torch_modules.instructions import uses_of, variables_of
+from fedsim.problems.torch_modules.modules import parameter_hooks
 
-_CALLED_WITHOUT_NAME = {"forward", "backward", "setup_context", "__call__", "_forward_hooks", "_forward_pre_hooks"}
+_CALLED_WITHOUT_NAME = (
+    "forward", "backward", "setup_context", "__call__", "_forward_hooks", "_forward_pre_hooks", "_backward_hooks",
+    "_backward_pre_hooks",
+)  # fmt: skip
 """The attributes through which torch calls a layer, a function of autograd, or another object."""
 
 
 def shared_value_read_by(module: nn.Module, loss: Any) -> str:
     """Describe such a read, as in ``Net.forward reads the variable SCALE``; empty if there is none."""
     search = _Search()
-    for each in (*module.modules(), loss):
+    for each in (*module.modules(), parameter_hooks(module), loss):
         search.add(each)
     try:
         return next(search.reads(), "")

@@ -19,6 +19,9 @@ from fedsim.core.tensors.step_losses import StepLosses, collecting
 from fedsim.data.batching.batches import Inputs, map_tensors, tensors_in
 from fedsim.problems.gradients.flat_module import FlatModule
 
+CHECKS = 2
+"""So many replays of a graph, in other steps than the captured one, are compared with calls."""
+
 NOISE = 0.02
 """By what share of its norm a gradient may differ between two calls if the GPU is not deterministic."""
 
@@ -69,7 +72,7 @@ class Workplace:
     def __init__(self, flat: FlatModule) -> None:
         self.flat = flat
         statistics = flat.layout.statistics
-        self._parameters, self._statistics = flat.values.split([flat.layout.size - statistics, statistics])
+        self._parameters, self._statistics = torch.split(flat.values, [flat.layout.size - statistics, statistics])
         self._gradient = torch.empty_like(self._parameters)
         self._loss = flat.values.new_zeros((), dtype=torch.float32)
         self._counters = flat.initial_counters()
@@ -92,7 +95,7 @@ class Workplace:
         with flat.counting_in(self._counters), collecting(losses), cuda_graphs.as_in_a_capture():
             parts = flat.gradient_parts(flat.values, inputs, targets, seed=None)
         torch.cat(parts, out=self._gradient)
-        self._loss.copy_(losses.of_only_step())
+        self._loss.copy_(torch.as_tensor(losses.of_only_step()))
 
     def _store(self, row: Row) -> None:
         torch._foreach_copy_([row.gradient, row.loss, *row.buffers], [self._gradient, self._loss, *self.buffers])
@@ -105,8 +108,9 @@ class _Graph:
     graph: Any
     batch: list[Tensor]
     """The tensors from which the graph reads its inputs and targets."""
-    unchecked_seed: int | None
-    """The seed of the captured step, until a replay with another one has agreed with a call."""
+    seed: int
+    """The seed of the captured step."""
+    checks_left: int = CHECKS
 
 
 class Lane(Workplace):
@@ -157,10 +161,10 @@ class Lane(Workplace):
         torch._foreach_copy_(graph.batch, list(tensors_in((row.inputs, row.targets))))
         self._load(row)
         self.stream.replay(graph.graph, row.seed)
-        if graph.unchecked_seed is not None:
+        if graph.checks_left:
             self._check(row, is_deterministic)
-            if row.seed != graph.unchecked_seed:  # all gradients of a step have one seed and one batch
-                graph.unchecked_seed = None
+            if row.seed != graph.seed:  # the other gradients of the captured step have its batch, too
+                graph.checks_left -= 1
         self._store(row)
 
     def _check(self, row: Row, is_deterministic: bool) -> None:

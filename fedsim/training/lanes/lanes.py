@@ -18,8 +18,8 @@ MAX_LANES = 16
 MEMORY_SHARE = 0.25
 """The share of the GPU's free memory that lanes may take. The rest is for stacks, evaluations and the server."""
 
-MISSES = 3
-"""A graph is captured for every so many rows that have missed it. A capture and its check cost about as many calls."""
+MISSES = 4
+"""A graph is captured for every so many rows that have missed it. A capture and its checks cost about as many calls."""
 
 MAX_GRAPHS = 64
 """The most graphs of a lane. The driver keeps about a megabyte for each."""
@@ -53,20 +53,22 @@ class Lanes:
         """How many lanes there were when the latest was added."""
         self._misses: Counter[Hashable] = Counter()
 
-    def try_out(self, rows: Sequence[Row]) -> None:
-        """Capture the first of two rows with one shape, check a replay for the second, and set ``limit`` by the memory.
+    def try_out(self, first: Row, second: Row) -> None:
+        """Capture one row, check a replay for another, and set ``limit`` by the memory that this has taken.
 
         Raises:
             NotCapturedError: if the module cannot be replayed.
         """
-        shape = shape_of(rows[0])
+        shape = shape_of(first)
         if shape is None:
             raise NotCapturedError("a batch has other values than plain tensors")
-        self.first.call(rows[0])  # libraries wait for the GPU when they set themselves up
+        if shape_of(second) != shape:  # a random transformation may change it
+            second = first._replace(seed=second.seed)
+        self.first.call(first)  # libraries wait for the GPU when they set themselves up
         before = gpu_memory(self._device)
         if (lane := self._add_lane()) is None:
             return
-        self._run([_Assignment(row, shape, lane) for row in rows], [])
+        self._run([_Assignment(row, shape, lane) for row in (first, second)], [])
         lane_bytes = max(gpu_memory(self._device).held - before.held, 1)
         self.limit = max(1, int(min(MAX_LANES, MEMORY_SHARE * before.free / lane_bytes)))
 

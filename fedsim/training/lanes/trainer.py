@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -11,10 +12,9 @@ import torch
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.gpu import GpuFlags
-from fedsim.core.tensors.gpu_errors import is_gpu_full
+from fedsim.core.tensors.gpu_errors import is_gpu_full, is_rejection
 from fedsim.problems.gradients.thread_copies import is_outdated
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.uses.step_batches import StepBatches, WantedBatch
@@ -70,12 +70,14 @@ class LaneTrainer(GroupTrainer):
             rows = self._trial_rows(batch_size)
             if self._is_vouched_for:
                 self._check_attributes(rows[0])
-            self._lanes.try_out(rows)
-        except ConfigError:  # of reading the examples; it comes again if a task needs them
-            raise NotCapturedError("the examples of a trial cannot be read") from None
-        except RuntimeError as error:
-            if not is_gpu_full(error):
+            self._lanes.try_out(*rows)
+        except (NotCapturedError, BdbQuit):
+            raise
+        except Exception as error:  # user code may raise anything
+            if is_rejection(error):
                 raise
+            if not is_gpu_full(error):  # it comes again in a task, where it gets its message
+                raise NotCapturedError(f"a trial has raised {type(error).__name__}") from error
             # Not another trainer, because results must not depend on the free memory.
             self._lanes.limit = 0
         finally:
