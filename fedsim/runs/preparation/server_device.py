@@ -55,11 +55,13 @@ class ServerDevice(NamedTuple):
         """Return the entry for the run's identity; none for main memory."""
         return {} if self.device == CPU else {SERVER_DEVICE: self.device.type}
 
-    def remarks(self) -> list[str]:
-        """Return the line for ``run.log``; none if the pool has no GPU."""
+    def apply(self, sim: Simulation) -> None:
+        """Put the server of a run on the device, and give the run the line for its log."""
         if self.device != CPU:
-            return [f"the server runs on {self.device}, because all its parts work on any device"]
-        return [f"the server runs in main memory, because {self.why_not_gpu}"] if self.why_not_gpu else []
+            sim.move_server(self.device)
+            sim.remarks = [f"the server runs on {self.device}, because all its parts work on any device"]
+        elif self.why_not_gpu:
+            sim.remarks = [f"the server runs in main memory, because {self.why_not_gpu}"]
 
 
 def choose_server_device(sim: Simulation, observer: Any, resumed: Any) -> ServerDevice:
