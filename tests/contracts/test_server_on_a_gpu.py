@@ -411,7 +411,8 @@ def test_an_asynchronous_method_gives_the_gpu_full_groups(
     large_models: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(InlinePool, "tasks_at_once", lambda *_: 4)
-    run = on_device("fedbuff clients=24 cohort=16 rounds=3 compute=uniform local.batch_size=4", tmp_path / "run")
+    overtaking = "compute=exponential network=none"  # so that a new task is due before the results of earlier ones
+    run = on_device(f"fedbuff clients=24 cohort=12 rounds=5 local.batch_size=4 {overtaking}", tmp_path / "run")
     assert run.manifest["group_sizes"] == {"min": 4, "mean": 4, "max": 4}
 
 
