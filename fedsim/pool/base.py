@@ -68,13 +68,13 @@ class Pool(ABC):
     fused_attention: bool = False
     deterministic: bool = True
     thread_safe: bool = False
-    graphs: bool = True
+    graphs: bool = False
     why_no_workers: str = ""
     """Why all workers were lost, so that the process of the simulation trains the tasks; empty if it does not."""
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False,
-        deterministic: bool = True, thread_safe: bool = False, graphs: bool = True,
+        deterministic: bool = True, thread_safe: bool = False, graphs: bool = False,
     ) -> None:  # fmt: skip
         try:
             self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)

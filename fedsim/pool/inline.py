@@ -14,7 +14,7 @@ import torch
 from typing_extensions import override
 
 from fedsim.client import LocalSGD
-from fedsim.core.checks import check_optional_int
+from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.process import return_freed_memory
 from fedsim.core.process.threads import Threads, free_cores
@@ -53,6 +53,8 @@ class InlinePool(Pool):
             no side effects.
         deterministic: False leaves torch's flags for a GPU as they are, such as cuDNN's autotuning.
         graphs: whether a GPU replays gradients as CUDA graphs, for several clients at once, where the model allows it.
+        server_on_gpu: whether the model, the updates and all states stay on the GPU, if all parts of the run declare
+            ``works_on_any_device``.
 
     Raises:
         ConfigError: if a setting is wrong, the kernel is not built, or there is no GPU.
@@ -62,7 +64,8 @@ class InlinePool(Pool):
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", threads: int | None = None,
-        fused_attention: bool = False, thread_safe: bool = False, deterministic: bool = True, graphs: bool = True,
+        fused_attention: bool = False, thread_safe: bool = False, deterministic: bool = True, graphs: bool = False,
+        server_on_gpu: bool = False,
     ) -> None:  # fmt: skip
         super().__init__(group, device, kernel, fused_attention, deterministic, thread_safe, graphs)
         self.threads = check_optional_int("threads", threads, minimum=1, maximum=4096)
@@ -70,8 +73,11 @@ class InlinePool(Pool):
             raise ConfigError(f"threads={threads}: has no effect with device={self.device}; leave it out")
         if self.device != "cpu" and self.thread_safe and not self.graphs:
             raise ConfigError(
-                f"thread_safe=true: has no effect with device={self.device} and graphs=false; leave it out"
+                f"thread_safe=true: has no effect with device={self.device} unless graphs=true; leave it out"
             )
+        self.server_on_gpu = check_bool("server_on_gpu", server_on_gpu)
+        if self.server_on_gpu and self.device == "cpu":
+            raise ConfigError("server_on_gpu=true: has no effect with device=cpu; leave it out, or use device=cuda")
         self._threads = Threads()
         self._opened = self._spared_seconds = 0.0
         """When the run began, or infinity after the hint at workers; and how much time these would have saved."""

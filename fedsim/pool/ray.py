@@ -109,14 +109,14 @@ class RayPool(Pool):
         fused_attention: bool = False,
         deterministic: bool = True,
         thread_safe: bool = False,
-        graphs: bool = True,
+        graphs: bool = False,
     ) -> None:
         super().__init__(group, device, kernel, fused_attention, deterministic, thread_safe, graphs)
         if self.thread_safe and self.device == "cpu":
             raise ConfigError("thread_safe=true: has no effect on a CPU, where a worker has one thread; leave it out")
         if self.thread_safe and not self.graphs:
             raise ConfigError(
-                f"thread_safe=true: has no effect with device={self.device} and graphs=false; leave it out"
+                f"thread_safe=true: has no effect with device={self.device} unless graphs=true; leave it out"
             )
         self.mixed = check_bool("mixed", mixed)
         self.workers = check_optional_int("workers", workers, minimum=1, maximum=4096)

@@ -21,6 +21,7 @@ from torch.func import functional_call, vjp, vmap
 from typing_extensions import override
 
 from fedsim.core.tensors import step_losses
+from fedsim.core.tensors.gpu import without_tf32
 from fedsim.core.tensors.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
@@ -394,7 +395,8 @@ class Vmapped(Engine):
             return False
         # vmap cannot run some fused backward passes, such as GroupNorm's with mixed dtypes.
         self._builds_graph = self._trial_gradient(x, short, self.precision, builds_graph=False) is None
-        return self._ignores_padding(x, short, Batch(rows, scale))
+        with without_tf32():  # its rounding would look like an effect of the padding
+            return self._ignores_padding(x, short, Batch(rows, scale))
 
     def _ignores_padding(self, x: Tensor, short: Batch, with_padding: Batch) -> bool:
         # Autocast would hide small effects in its rounding errors.

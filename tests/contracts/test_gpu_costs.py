@@ -188,7 +188,7 @@ def test_tasks_copy_only_their_inputs_and_results(name: str, way: str) -> None:
     expected = trainer_for(problem, jobs, Randomness(0)).train(tasks)
     groups = {"together": [tasks], "alone": [[each] for each in tasks], "sent to a worker": [unpack(pack(tasks))]}[way]
     with second_device():
-        trainer = trainer_for(problem, jobs, Randomness(0), DEVICE)
+        trainer = trainer_for(problem, jobs, Randomness(0), DEVICE, flags=GpuFlags(graphs=True))
         trainer.train(unpack(pack(tasks[:1])))  # the trials
         with Traffic() as traffic:
             found = [result for group in groups for result in trainer.train(group)]

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.core.errors import Interrupted
+from fedsim.core.process.settings import process_settings
 from fedsim.pool import InlinePool
 from fedsim.report import make_report
 from fedsim.strategies.fedavg import FedAvg
@@ -157,3 +158,14 @@ def test_the_trial_of_stacks_has_the_flags_of_the_training(pool: dict[str, bool]
 def test_an_operation_that_the_strict_mode_rejects_does_not_rule_out_stacks() -> None:
     assert is_stacked(network(Late(0)), FUSED)
     assert MODES[:2] == [STRICT, WARNS]
+
+
+def test_the_rounding_of_tf32_does_not_rule_out_stacks() -> None:
+    class Rounding(nn.Module):
+        def forward(self, x: Tensor) -> Tensor:
+            has_tf32 = x.device == DEVICE and torch.backends.cudnn.conv.fp32_precision == "tf32"
+            return x * 1.01 if has_tf32 and len(x) > 2 else x
+
+    before = process_settings()
+    assert is_stacked(network(Rounding()), {"graphs": False})
+    assert process_settings() == before

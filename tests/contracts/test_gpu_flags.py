@@ -127,7 +127,7 @@ def test_a_worker_gets_the_setting_and_the_flags(owner: Any, flag: str, value: A
     assert not CUDNN.benchmark
     assert getattr(owner, flag) != value
     ray_worker.Worker(actors._packed[0], "auto", None, **actors._surroundings)
-    assert (given, CUDNN.benchmark, getattr(owner, flag)) == ([False, False, False, True], True, value)
+    assert (given, CUDNN.benchmark, getattr(owner, flag)) == ([False, False, False, False], True, value)
 
 
 @pytest.mark.parametrize("own", [False, True])

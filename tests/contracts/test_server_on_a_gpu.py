@@ -15,7 +15,7 @@ import pytest
 import torch
 from support import gpu_runs
 from support.every_strategy import assembled
-from support.second_device import DEVICE, Traffic, pool_on_device, second_device
+from support.second_device import DEVICE, Traffic, pool_on_device, put_on_device, second_device
 from torch import Tensor, nn
 
 import fedsim
@@ -92,7 +92,7 @@ def words_of(case: str) -> list[str]:
 
 def on_device(case: str, out: Path, **more: Any) -> fedsim.Run:
     assembly = assembled(*words_of(case), out=out)
-    assembly.pool.device = str(DEVICE)
+    put_on_device(assembly.pool)
     with second_device():
         return assembly.run(**more)
 
@@ -376,7 +376,8 @@ def test_the_update_of_a_straggler_does_not_keep_its_stack() -> None:
 def traffic_of(case: str, out: Path) -> Traffic:
     """Return the traffic of a run's second and third round."""
     traffic, assembly = Traffic(), assembled(*words_of(f"{case} rounds=4 eval_every=1"), out=out)
-    assembly.pool.device, seen = str(DEVICE), {}
+    put_on_device(assembly.pool)
+    seen = {}
 
     def cut(sim: Any) -> None:
         seen.setdefault(sim.round, (traffic.waits.copy(), {kind: len(each) for kind, each in traffic.sizes.items()}))
@@ -429,3 +430,16 @@ def test_an_evaluation_sees_a_test_set_that_was_changed() -> None:
             observer=spoil,
         )  # fmt: skip
     assert run.metrics.loss.iloc[-1] == pytest.approx(np.log(3))
+
+
+def test_by_default_a_gpu_has_neither_graphs_nor_the_server(tmp_path: Path) -> None:
+    assembly = assembled(*words_of("fedavg model.batch_norm=true"), out=tmp_path)
+    assembly.pool.device = str(DEVICE)
+    with second_device():
+        run = assembly.run()
+    log = (tmp_path / "run.log").read_text()
+    assert "without CUDA graphs, because of pool.graphs=false" in log
+    assert "the server runs in main memory, because of pool.server_on_gpu=false" in log
+    assert not run.manifest["execution"].keys() & {"graphs", "server"}
+    with pytest.raises(fedsim.ConfigError, match=r"^server_on_gpu=true: has no effect with device=cpu"):
+        InlinePool(server_on_gpu=True)

@@ -30,7 +30,7 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
         "pool.device=cuda",
         "pool.deterministic=false",
         "pool.fused_attention=true",
-        "pool.graphs=false",
+        "pool.graphs=true",
     )
     grid = grid_of(tmp_path, *settings, speeds=())
     grid.add(1000, 0.0, partition_id=0)
@@ -38,7 +38,7 @@ def test_nodes_train_on_the_device_of_the_run_or_their_own(tmp_path, monkeypatch
     run = deployed(grid)
     assert run.manifest["execution"] == {"deterministic": False}
     assert list(run.events.outcome).count("applied") == 2
-    assert asked == {("cuda", True, False, False, False), ("cuda:1", True, False, False, False)}
+    assert asked == {("cuda", True, False, False, True), ("cuda:1", True, False, False, True)}
 
 
 def test_all_nodes_leave_the_strict_mode_after_one_has(tmp_path, monkeypatch):

@@ -70,7 +70,7 @@ def test_graphs_and_thread_safe_reach_the_trainer_of_a_worker(monkeypatch: pytes
     given, problem = [], fedsim.Quadratic()
     monkeypatch.setattr(ray_worker, "trainer_for", lambda *_, flags: given.append((flags.thread_safe, flags.graphs)))
     problem.prepare(2, Randomness(0))
-    for settings in ({}, {"thread_safe": True}, {"graphs": False}):
+    for settings in ({"graphs": True}, {"thread_safe": True, "graphs": True}, {}):
         actors = Actors(None, RayPool(device="cuda", **settings), False)
         actors.prepare(problem, {"train": fedsim.LocalSGD()}, Randomness(0))
         ray_worker.Worker(actors._packed[0], "auto", None, **actors._surroundings)

@@ -42,8 +42,10 @@ def problem_of(
 
 
 def pool_on(device: torch.device, **settings: Any) -> InlinePool:
-    pool = InlinePool(**settings)
-    pool.device = str(device)  # the stand-in has no name that the setting allows
+    """Return a pool with graphs and with the server, unless the device is the CPU or the settings say otherwise."""
+    pool = InlinePool()
+    if device.type != "cpu":  # the stand-in has no name that the constructor allows
+        vars(pool).update({"device": str(device), "graphs": True, "server_on_gpu": True} | settings)
     return pool
 
 

@@ -165,7 +165,11 @@ def second_device() -> Iterator[Counter[tuple[str, bool]]]:
         yield operations.calls
 
 
-def pool_on_device(**settings: Any) -> InlinePool:
-    pool = InlinePool(**settings)
-    pool.device = str(DEVICE)
+def put_on_device(pool: InlinePool) -> InlinePool:
+    """Let a pool use the stand-in, with graphs and with the server."""
+    pool.device, pool.graphs, pool.server_on_gpu = str(DEVICE), True, True
     return pool
+
+
+def pool_on_device() -> InlinePool:
+    return put_on_device(InlinePool())

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 import fedsim
 from fedsim.core.errors import TaskError
 from fedsim.core.randomness import Randomness
-from fedsim.core.tensors.gpu import GpuFlags
 from fedsim.data import Dataset, Iid
 from fedsim.local_rules import GrowingBatches
 from fedsim.pool import InlinePool
@@ -51,7 +50,7 @@ def test_a_module_is_put_on_a_device_once_to_see_whether_it_can_be_stacked(
     begin = Vmapped.__init__
     monkeypatch.setattr(Vmapped, "__init__", lambda self, *given: (made.append(self), begin(self, *given))[1])
     with second_device():
-        trainer = trainer_for(problem, JOBS, Randomness(0), DEVICE, flags=GpuFlags(graphs=False))
+        trainer = trainer_for(problem, JOBS, Randomness(0), DEVICE)
     assert isinstance(trainer, GroupTrainer)
     assert len(made) == 1
     assert trainer.engines == (tuple(made) if stacks else ())

@@ -34,6 +34,13 @@ class Setting:
     short: bool = False
 
     @property
+    def pool(self) -> dict[str, Any]:
+        """The settings of fedsim's pool."""
+        if self.device == "cpu":
+            return {"device": self.device}
+        return {"device": self.device, "graphs": True, "server_on_gpu": True}
+
+    @property
     def out(self) -> Path:
         """The directory of the latest run."""
         return self.folder / "run"

@@ -30,7 +30,8 @@ def words_of(setting: Setting, method: str, changes: Mapping[str, Any]) -> list[
     """Return the command line's words for one of the study's methods without evaluations; ``changes`` come last."""
     study = yaml.safe_load(files("fedsim").joinpath("studies/included/cifar10.yaml").read_text())
     values = study["settings"] | study["methods"][method]
-    values |= {"data.path": f"'{setting.images}'", "pool.device": setting.device, "rounds": ROUNDS, "eval_every": 0}
+    values |= {"data.path": f"'{setting.images}'", "rounds": ROUNDS, "eval_every": 0}
+    values |= {f"pool.{name}": value for name, value in setting.pool.items()}
     if setting.short:
         values |= SHORT
     if setting.short and method == "FedCompass":

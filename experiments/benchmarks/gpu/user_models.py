@@ -131,7 +131,7 @@ def fedavg_case(setting: Setting, sizes: Sizes, module: nn.Module, data: fedsim.
         strategy = FedAvg(fedsim.LocalSGD(LR, batch_size=sizes.batch))
         problem = fedsim.Classification(data, module, Iid(), validation=0)
         return fedsim.simulate(
-            strategy, problem, pool=InlinePool(device=setting.device), stop=fedsim.Stop(rounds=ROUNDS),
+            strategy, problem, pool=InlinePool(**setting.pool), stop=fedsim.Stop(rounds=ROUNDS),
             clients=sizes.clients, cohort=sizes.cohort, eval_every=0, out=setting.out, overwrite=True,
             observer=observer, progress=False,
         )  # fmt: skip

@@ -14,6 +14,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
+from fedsim.core.process.settings import adopt_settings, process_settings
 from fedsim.core.records.gpu_keys import GPU_KEYS, PRECISION_KEYS
 
 DEVICES = ("cpu", "cuda")
@@ -76,12 +77,29 @@ def gpu_identity(device: torch.device | str) -> dict[str, str]:
 
 def precision_identity() -> dict[str, str]:
     """Return the operations that torch's flags now let a GPU compute in TF32, and sum in half precision."""
+    in_half = [name for name, flag in _HALF_SUMS.items() if getattr(torch.backends.cuda.matmul, flag)]
+    return dict(zip(PRECISION_KEYS, (", ".join(names) or "none" for names in (_in_tf32(), in_half)), strict=True))
+
+
+def _in_tf32() -> dict[str, Any]:
+    """Return the holders of the flag ``fp32_precision`` for the kinds of operations that may use TF32, by name."""
     backends: Any = torch.backends
-    matmul = backends.cuda.matmul
-    owners = {"matmul": matmul, "conv": backends.cudnn.conv, "rnn": backends.cudnn.rnn}
-    in_tf32 = [name for name, owner in owners.items() if owner.fp32_precision == "tf32"]
-    in_half = [name for name, flag in _HALF_SUMS.items() if getattr(matmul, flag)]
-    return dict(zip(PRECISION_KEYS, (", ".join(names) or "none" for names in (in_tf32, in_half)), strict=True))
+    owners = {"matmul": backends.cuda.matmul, "conv": backends.cudnn.conv, "rnn": backends.cudnn.rnn}
+    return {name: owner for name, owner in owners.items() if owner.fp32_precision == "tf32"}
+
+
+@contextmanager
+def without_tf32() -> Iterator[None]:
+    """Within the block, let a GPU compute with all bits of float32, for a check that needs them."""
+    before = process_settings()
+    # Torch rejects a matrix product if its older flag disagrees with the newer one.
+    torch.set_float32_matmul_precision("highest")
+    for owner in _in_tf32().values():
+        owner.fp32_precision = "ieee"
+    try:
+        yield
+    finally:
+        adopt_settings(before)
 
 
 class GpuFlags(NamedTuple):
@@ -90,7 +108,7 @@ class GpuFlags(NamedTuple):
     fused_attention: bool = False
     deterministic: bool = True
     thread_safe: bool = False
-    graphs: bool = True
+    graphs: bool = False
 
     def applied(self, device: torch.device) -> AbstractContextManager[None]:
         """Return :func:`reproducible` with these settings."""

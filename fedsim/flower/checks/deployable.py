@@ -31,7 +31,8 @@ CONSTANTS = {
 def is_pool_of_nodes(settings: Mapping[str, Any]) -> bool:
     """Return whether the settings of the group ``pool`` differ from the defaults only in those that nodes use."""
     used = dict.fromkeys(("device", "fused_attention", "deterministic", "graphs"))
-    return {**settings, **used} == {**default_settings("pool"), **used}
+    defaults = default_settings("pool")
+    return {**defaults, **settings, **used} == {**defaults, **used}
 
 
 def check_deployable(assembly: Assembly) -> None:

@@ -21,9 +21,10 @@ def note_unused_gpu(sim: Simulation) -> None:
     """Warn if a large model trains on the CPU of a machine with a GPU, or if a CPU has a setting for a GPU."""
     if sim.pool.device != "cpu":
         return
-    for name in ("deterministic", "graphs"):
-        if not getattr(sim.pool, name):  # no error: the server of a deployment may have a CPU, and its nodes GPUs
-            warn_once(f"pool.{name}=false: has no effect on a CPU; leave it out, or add pool.device=cuda")
+    if not sim.pool.deterministic:  # no error: the server of a deployment may have a CPU, and its nodes GPUs
+        warn_once("pool.deterministic=false: has no effect on a CPU; leave it out, or add pool.device=cuda")
+    if sim.pool.graphs:
+        warn_once("pool.graphs=true: has no effect on a CPU; leave it out, or add pool.device=cuda")
     if not (isinstance(sim.problem, Supervised) and large_bytes(sim.layout)):  # first, as the search loads a driver
         return
     if torch.cuda.is_available():

@@ -102,6 +102,8 @@ def _obstacles(sim: Simulation, observer: Any) -> Iterator[str]:
     """Yield the reasons why the server must stay in main memory."""
     if not isinstance(sim.pool, InlinePool):
         yield "only the inline pool shares its GPU with the server"
+    elif not sim.pool.server_on_gpu:
+        yield "of pool.server_on_gpu=false"
     elif type(sim.pool) is not InlinePool and not _declares(sim.pool):
         yield _undeclared(sim.pool)
     for name in DECLARING_PARTS:
