@@ -1,4 +1,4 @@
-"""The stopped deployments of release 0.13.0 go on under today's code."""
+"""The stopped deployments of earlier releases go on under today's code."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ def files() -> dict[Path, bytes]:
 
 
 @pytest.fixture(autouse=True)
-def grids(tmp_path, monkeypatch):
+def grids(request, tmp_path, monkeypatch):
     """Unpack the deployments into the current folder. The list gets a grid in place of each start of Flower."""
-    unpack(RELEASES / "0.13.0" / ARCHIVE, tmp_path / "runs")
+    unpack(RELEASES / getattr(request, "param", "0.13.0") / ARCHIVE, tmp_path / "runs")
     monkeypatch.chdir(tmp_path / "runs")
     started = []
 
@@ -56,6 +56,7 @@ def grids(tmp_path, monkeypatch):
     return started
 
 
+@pytest.mark.parametrize("grids", ["0.13.0", "0.14.0"], indirect=True)
 def test_nodes_read_their_states_and_the_run_ends_as_without_the_stop(grids):
     sign_record("stateful")
     assert main(["resume", "stateful", "--allow-changes"]) == 0
