@@ -42,7 +42,7 @@ starts from the state of its client's update in the buffer."""
 GIVEN_UP = {("0.3.0", "examples"), ("0.3.0", "python_examples")}
 """Stopped runs without a sound continuation, see ``test_giving_up.py``."""
 
-SAME_BITS = "0.13.0"
+SAME_BITS = ("0.13.0", "0.14.0")
 
 
 def names_in(release: Path) -> list[str]:
@@ -95,7 +95,7 @@ def assert_same_results(run: fedsim.Run, expected: fedsim.Run) -> None:
 def assert_ends_as_in_its_release(run: fedsim.Run, complete: fedsim.Run, has_other_sums: bool = False) -> None:
     assert_same_results(run, complete)
     environment = (*PROCESSOR, "python", "versions", "execution")
-    if complete.manifest["fedsim"] == SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
+    if complete.manifest["fedsim"] in SAME_BITS and all(run.manifest[k] == complete.manifest[k] for k in environment):
         for key in ("events_sha256", "data_sha256"):
             assert run.manifest[key] == complete.manifest[key]
         assert has_other_sums or run.manifest["model_sha256"] == complete.manifest["model_sha256"]
@@ -136,10 +136,10 @@ def test_sites_keep_their_numbers_privacy_accounts_and_held_out_rows(release: Pa
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("release", [FOLDER / SAME_BITS], indirect=True, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", [FOLDER / each for each in SAME_BITS], indirect=True, ids=lambda path: path.name)
 def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Path, name: str, monkeypatch) -> None:
-    # That release has drawn the numbers of named sites.
-    monkeypatch.setattr(fedsim.problems.LabelledProblem, "_sorts_names", property(lambda _: False, lambda *_: None))
+    if release.name == "0.13.0":  # it has drawn the numbers of named sites
+        monkeypatch.setattr(fedsim.problems.LabelledProblem, "_sorts_names", property(lambda _: False, lambda *_: None))
     run, complete = run_again(name, 0), fedsim.load(f"complete/{name}")
     # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
     assert_ends_as_in_its_release(run, complete, name == "dadao" and "OPENBLAS_CORETYPE" in os.environ)
@@ -207,11 +207,18 @@ def test_all_runs_are_reported(release: Path, capsys: pytest.CaptureFixture[str]
     assert len(as_groups("complete")) == len(names_in(release))
 
 
+def old_defaults(release: Path, has_table: bool = False) -> list[str]:
+    """Return the words with which a sweep or study keeps the defaults of a release."""
+    if release_of(release.name) >= release_of("0.14.0"):
+        return []
+    return ["eval_every=1", "data.scaling=images"] if has_table else ["eval_every=1"]
+
+
 @pytest.mark.parametrize("release", releases_with("sweep"), indirect=True)
 def test_a_sweep_skips_complete_members_and_continues_stopped_ones(release: Path) -> None:
     (complete,) = Path("sweep").glob("*/manifest.json")
     manifest = complete.read_bytes()
-    words = ["run", "-m", *SWEEP.split(), "seed=0,1,2", "eval_every=1", "out=sweep"]
+    words = ["run", "-m", *SWEEP.split(), "seed=0,1,2", *old_defaults(release), "out=sweep"]
     assert main(words) == 2
     assert main([*words, "--allow-changes"]) == 0
     members = {path.parent.name for path in Path("sweep").glob("*/manifest.json")}
@@ -231,9 +238,7 @@ def manifests(folder: str) -> dict[Path, bytes]:
 )
 def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, name: str) -> None:
     complete, begun = manifests(f"{name}/complete"), manifests(f"{name}/stopped")
-    words = ["compare", f"{name}.yaml", "eval_every=1"]
-    if "data.path" in Path(f"{name}.yaml").read_text():
-        words.append("data.scaling=images")
+    words = ["compare", f"{name}.yaml", *old_defaults(release, "data.path" in Path(f"{name}.yaml").read_text())]
     assert main([*words, f"out={name}/complete"]) == 0
     assert manifests(f"{name}/complete") == complete
     assert main([*words, f"out={name}/stopped", "--allow-changes"]) == 0
@@ -252,7 +257,7 @@ def test_a_study_keeps_complete_runs_and_continues_stopped_ones(release: Path, n
 
 @pytest.mark.parametrize(("release", "name"), releases_with("raised", "raised"), indirect=["release"])
 def test_a_study_that_was_stopped_while_its_budget_was_raised_goes_on(release: Path, name: str) -> None:
-    result = fedsim.compare("raised.yaml", "eval_every=1", out="raised/stopped", jobs=1, allow_changes=True)
+    result = fedsim.compare("raised.yaml", *old_defaults(release), out="raised/stopped", jobs=1, allow_changes=True)
     runs = [run for group in result.groups.values() for run in group]
     assert len(runs) == 4
     for run in runs:

@@ -41,7 +41,8 @@ def with_stored_arguments(setup: Setup) -> Setup:
         inherited = {key: getattr(setup.problem, key, ...) for key in Calls.of(setup.problem).ours}
         open_ones = {key: None for key, each in inherited.items() if each is None}
         vars(setup.problem).update(_stored_values(open_ones, record.settings.get("problem", {})))
-    if vars(setup.strategy).get("weighting") == "auto":  # a subclass has left it open
+    was_open = find_setting(stored, "strategy.weighting") == "auto"
+    if vars(setup.strategy).get("weighting") == "auto" and not was_open:  # a subclass has left it open
         vars(setup.strategy)["weighting"] = record.settings.get("strategy", {}).get("weighting", "auto")
     given = {key: getattr(setup, key) for key in RUN_SETTINGS if key != "initial"}
     return replace(setup, **_stored_values(given, stored))
