@@ -11,6 +11,7 @@ from typing import NamedTuple
 from fedsim.core.checks import suggest
 from fedsim.core.errors import ConfigError
 from fedsim.runs import Run
+from fedsim.runs.grouping.group_list import ListedRun
 from fedsim.runs.grouping.groups import Groups, distinctions, settings_of_groups
 from fedsim.runs.grouping.labels import is_within, sort_key, strategy_name
 from fedsim.runs.grouping.run_values import DATA_HASH, UNSET, short_name
@@ -43,7 +44,7 @@ def pivot(groups: Groups, columns: Sequence[str] | None) -> Pivot:
     differing = list(dict.fromkeys(key for each in own.values() for key in each))
     keys = _column_keys(differing, columns)
     titles, setting, headings = _titles(groups, keys)
-    methods = {label: _without(label, own[label], runs[0]) for label, runs in groups.items()}
+    methods = {label: _without(label, own[label], keys, runs[0]) for label, runs in groups.items()}
     # A learning rate that was tuned for each column must not split a row, unless one column has several.
     seen = defaultdict(set)
     for label in groups:
@@ -56,9 +57,9 @@ def pivot(groups: Groups, columns: Sequence[str] | None) -> Pivot:
         rest = {key: text for key, text in own[label].items() if key not in (*keys, "strategy") and text != UNSET}
         row = ", ".join([method, *(_piece(key, text) for key, text in rest.items() if (method, key) in needed)])
         labels[titles[label]][label if row in labels[titles[label]] else row] = label
-        hidden |= {
-            key: None for key, text in rest.items() if (method, key) not in needed and _piece(key, text) in label
-        }
+        for key, text in rest.items():
+            if _piece(key, text) in label and _piece(key, text) not in row:
+                hidden[key] = None
     return Pivot(labels, setting, list(hidden), headings)
 
 
@@ -112,11 +113,19 @@ def _piece(key: str, text: str) -> str:
     return f"{key.removeprefix('strategy.')}={text}"
 
 
-def _without(label: str, settings: Mapping[str, str], run: Run) -> str:
-    """Return a label without what grouping has added to the method: settings, a number, and the folder of a study."""
+def _without(label: str, settings: Mapping[str, str], in_columns: Sequence[str], run: Run) -> str:
+    """Return a label without what grouping has added to the method: settings, and the folder of a study.
+
+    A number such as ``#2`` stays, because it tells methods apart, whether grouping or the user has written it. So does
+    a setting that a study has in its label, unless the columns show it.
+    """
     start, _, end = label.rpartition(", ")
     label = start if start and run.path and Path(end) == run.path.parent.parent else label
-    rest = f", {re.sub(r' #[0-9]+$', '', label)}, "
+    unnumbered = re.sub(r"( #[0-9]+)+$", "", label)
+    written = f", {run.method}, " if isinstance(run, ListedRun) else ""
+    rest = f", {unnumbered}, "
     for key, text in settings.items():
-        rest = rest.replace(f", {_piece(key, text)}, ", ", ")
-    return rest[2:-2] or strategy_name(run)
+        piece = f", {_piece(key, text)}, "
+        if key in in_columns or piece not in written:
+            rest = rest.replace(piece, ", ")
+    return (rest[2:-2] or strategy_name(run)) + label.removeprefix(unnumbered)
