@@ -13,7 +13,7 @@ from experiments.which.measures import ACCURACY, TRAFFIC
 from experiments.which.tables import summary
 from fedsim import FedsimError
 from fedsim.report import make_report
-from fedsim.report.computed.run_metrics import late_mean
+from fedsim.report.computed.late import late_mean
 from fedsim.runs import Run
 from fedsim.runs.grouping.groups import Groups
 

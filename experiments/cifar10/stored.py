@@ -8,7 +8,7 @@ import pandas as pd
 import pyarrow as pa
 
 import fedsim
-from fedsim.report.computed.run_metrics import late_mean
+from fedsim.report.computed.late import late_mean
 from fedsim.runs import Run
 from fedsim.studies.definition.file import read_study
 

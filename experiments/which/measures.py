@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from fedsim.report.computed.run_metrics import late_mean
+from fedsim.report.computed.late import late_mean
 from fedsim.report.computed.targets import Target, cost_to_target
 from fedsim.runs import Run
 from fedsim.runs.grouping.paired import Value

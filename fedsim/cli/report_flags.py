@@ -17,8 +17,17 @@ def add_table_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--columns", metavar="KEY,...", help="settings in the columns of --table (data,partition)")
     parser.add_argument(
         "--value",
-        help="for --table: late (mean over the last fifth of a run; default), final, best on validation data, "
+        help="for --table: late (mean over the end of the budget; default), final, best on validation data, "
         "or rounds, time, bytes or joules to the target",
+    )
+
+
+def add_late_flag(parser: argparse.ArgumentParser) -> None:
+    """Add the flag for the argument ``late_share``."""
+    parser.add_argument(
+        "--late-share",
+        metavar="SHARE",
+        help="last part of the budget over which late averages (0.2), such as 50/300 for the last 50 of 300 rounds",
     )
 
 

@@ -38,6 +38,14 @@ def _criterion_of_folder(folder: Path) -> str | None:
     return None
 
 
+def upgraded_case(entry: dict[str, Any]) -> dict[str, Any]:
+    """Return the entry of a case. Up to 0.14.0 it had no ``late_share``, and ``late`` always followed the time."""
+    by, _, column = entry.get("tuned_by", "").partition(" ")
+    if by == "late" and "late_share" not in entry:
+        return entry | {"tuned_by": f"late_by_time {column}"}
+    return entry
+
+
 def is_tuning_of_study(multirun: Any) -> bool:
     """Return whether the content of a ``multirun.yaml`` is that of a study's tuning, whose keys have no values.
 

@@ -260,8 +260,9 @@ class BaseReport(ABC):
         Args:
             columns: the settings whose values are the columns, such as ``partition.alpha``; default: the scenarios and
                 the varied setting of a study, or else the data and the partition.
-            value: the number of each run: ``late``, the mean over its last fifth (default); ``final``; or ``best``, at
-                the best validation value; or ``rounds``, ``time``, ``bytes`` or ``joules`` to the first target.
+            value: the number of each run: ``late``, the mean over the end of its budget (default); ``final``; or
+                ``best``, at the best validation value; or ``rounds``, ``time``, ``bytes`` or ``joules`` to the
+                first target.
             headings: other texts for columns, scenarios or the setting, such as ``{"iid": "IID"}``.
 
         Raises:

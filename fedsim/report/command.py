@@ -14,6 +14,7 @@ from fedsim.core.messages.terminal import print_wrapped
 from fedsim.core.messages.warning_kinds import WithTopics
 from fedsim.plots.options import CommandOptions, figure_options
 from fedsim.report.base import TABLE_FILE, BaseReport, file_names
+from fedsim.report.computed.late import check_late_share
 from fedsim.report.earlier_table import older_table
 from fedsim.report.making import make_report
 from fedsim.report.result import Report
@@ -25,6 +26,7 @@ from fedsim.report.writing.formats import FORMATS
 from fedsim.report.writing.terminal import printable
 from fedsim.report.writing.warning_lines import printed_at_the_end
 from fedsim.runs import print_warning
+from fedsim.runs.grouping.cases import LATE_SHARE
 from fedsim.runs.grouping.groups import Groups, Labels, as_groups, common_folder, prefer_finished
 from fedsim.runs.grouping.listed_cases import has_scenarios
 from fedsim.runs.grouping.stored_study import only_study
@@ -59,6 +61,7 @@ def main(
     columns: str | None = None,
     value: str | None = None,
     allow_changes: bool = False,
+    late_share: float | str | None = None,
     **options: Unpack[CommandOptions],
 ) -> int:
     """Print the verdict on the runs in ``directories``, and write it to files with all tables and a figure.
@@ -69,7 +72,8 @@ def main(
             ``report.tex``.
         out: folder for the files; default: the folder that contains the runs. If there is no such folder, no files are
             written.
-        target, metric, baseline, better, labels, in_a_row, allow_changes: see :func:`~fedsim.report.make_report`.
+        target, metric, baseline, better, labels, in_a_row, allow_changes, late_share: see
+            :func:`~fedsim.report.make_report`.
         html: whether to write ``report.html``, too, a page with all tables and figures.
         overwrite: also replace files that the user has written or changed. Reports of fedsim are always replaced.
         best: tuned settings, such as ``local.lr``. Only the groups with their best values are reported.
@@ -88,6 +92,7 @@ def main(
     if format is not None:
         check_choice("format", format, FORMATS)
     check_optional_int("in_a_row", in_a_row, minimum=1)
+    share = None if late_share is None else check_late_share(late_share)
     drawn: dict[str, Any] = dict(figure_options(options))
     if by is not None and not best:
         raise ConfigError(f"by={by}: has no effect without --best; add --best local.lr, or leave it out")
@@ -102,10 +107,11 @@ def main(
         groups: Groups = {}
         tried: list[TextTable] = []
         if best:
-            groups, tried = _best(directories, best, warn, by, metric, better, target, in_a_row, allow_changes)
+            groups, tried = _best(directories, best, warn, by, metric, better, target, in_a_row, allow_changes, share)
         report = make_report(
             groups or directories, target=target, metric=metric, baseline=baseline, better=better, labels=labels,
             warn=warn, warnings=warnings, extra_tables=tried, in_a_row=in_a_row, allow_changes=allow_changes,
+            late_share=share,
         )  # fmt: skip
         if has_table:
             show_table(report, report.table(columns, value=value), format, output.folder, overwrite)
@@ -131,6 +137,7 @@ def _check_output(output: _Delivery, directories: Sequence[str]) -> None:
 def _best(
     directories: Sequence[str], keys: Sequence[str], warn: Warn, by: str | None, metric: str | None,
     better: str | None, target: float | Sequence[float] | None, in_a_row: int | None, allow_changes: bool,
+    late_share: float | None,
 ) -> tuple[Groups, list[TextTable]]:  # fmt: skip
     """Return the groups with the best values of some settings, and the table of all that were tried."""
     if has_scenarios(directories):
@@ -146,7 +153,7 @@ def _best(
 
     runs = [run for each in prefer_finished(groups).values() for run in each]
     level = target[0] if isinstance(target, Sequence) else target
-    criterion = criterion_for(runs, by=by, metric=metric, better=better, level=level, in_a_row=in_a_row or 1, warn=warn)
+    criterion = criterion_for(runs, by, metric, better, level, warn, in_a_row or 1, late_share=late_share or LATE_SHARE)
     kept, choices = keep_best(groups, ",".join(keys).split(","), criterion, warn)
     return kept, [choice_table(choices)] if choices else []
 

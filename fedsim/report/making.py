@@ -13,6 +13,7 @@ from fedsim.core.messages.warning_kinds import WithTopics, with_case_names, with
 from fedsim.report.computed.baselines import find_baselines
 from fedsim.report.computed.claims import ClaimResult, claim_results
 from fedsim.report.computed.comparison import compare
+from fedsim.report.computed.late import TIME, budget_of, check_late_share
 from fedsim.report.computed.measures import COSTS, WORDS
 from fedsim.report.computed.targets import Target, check_level, choose_target
 from fedsim.report.result import Report
@@ -20,10 +21,10 @@ from fedsim.report.scenarios import ScenarioReport
 from fedsim.report.wording.caveats import divergence_warnings, late_round_notes, run_warnings, spacing_warnings
 from fedsim.report.wording.claim_texts import with_concurrency, with_disagreements
 from fedsim.report.wording.conditions import concurrency_warnings, unequal_conditions
-from fedsim.report.wording.overview import LAST_FIFTH
+from fedsim.report.wording.late_texts import end_of_budget, end_of_run
 from fedsim.report.wording.tables import TextTable
 from fedsim.report.writing.warning_lines import printed_at_the_end
-from fedsim.runs.grouping.cases import Case
+from fedsim.runs.grouping.cases import LATE_BY_TIME, LATE_SHARE, Case
 from fedsim.runs.grouping.group_list import ListedRun, labels_of, notice_of
 from fedsim.runs.grouping.groups import (
     Groups,
@@ -46,13 +47,14 @@ _TRIED = "Number of hyperparameter settings tried"
 
 _CRITERIA = {
     "final": "final {}",
-    "late": f"mean {{}} {LAST_FIFTH}",
+    "late": "mean {} {period}",
+    LATE_BY_TIME: "mean {} over the last fifth of each run's time",
     "best": "best {}",
     "mean": "mean {} over the whole run",
     "time": "time to the target {}",
     "speed": "speed to the target {}",
 }
-"""The criteria of tuning in words, with a place for the column."""
+"""The criteria of tuning in words, with places for the column and for the period of ``late``."""
 
 
 def make_report(
@@ -70,6 +72,7 @@ def make_report(
     in_a_row: int | None = None,
     failed: Sequence[str] = (),
     allow_changes: bool = False,
+    late_share: float | str | None = None,
 ) -> Report:
     """Compare groups of runs. No files are written.
 
@@ -91,12 +94,15 @@ def make_report(
             default: 1.
         failed: see :class:`Report`.
         allow_changes: average runs although they differ in your code, in its values, or in fedsim's release.
+        late_share: the last part of the budget over which ``late`` averages, such as 0.1 or ``"50/300"``; default: 0.2.
 
     Raises:
         ConfigError: if an argument is wrong, or there are no runs.
     """
     given: dict[str, Any] = {"target": target, "metric": metric, "better": better, "in_a_row": in_a_row}
     given["extra_tables"] = extra_tables
+    if late_share is not None:
+        given["late_share"] = check_late_share(late_share)
     runs = runs if isinstance(runs, str | Mapping) or not isinstance(runs, Iterable) else list(runs)
     only = runs[0] if isinstance(runs, list) and len(runs) == 1 else runs
     with printed_at_the_end("report.warnings") as printed:
@@ -147,6 +153,7 @@ def _report_of_groups(
     extra_tables: Sequence[TextTable] = (),
     rank_by: str = "",
     allow_changes: bool = False,
+    late_share: float = LATE_SHARE,
 ) -> Report:
     """Return the report of one comparison; arguments as for :func:`make_report`."""
     lines, note = _collector(warnings, warn)
@@ -159,6 +166,9 @@ def _report_of_groups(
     levels = _levels(target)
     first = choose_target(complete, metric=metric, level=levels[0] if levels else None, better=better, warn=note)
     first = replace(first, in_a_row=check_int("in_a_row", in_a_row, minimum=1), labels=labels_of(groups.values()))
+    first = replace(first, late_share=late_share)
+    if late_share != LATE_SHARE and first.metric == "round":
+        note(f"late_share={late_share:g}: has no effect, because the runs have no metric; run them with eval_every=1")
     for line in _streak_warnings(groups, first, in_a_row):
         note(line)
     targets = [first, *(replace(first, level=check_level(complete, first.metric, level)) for level in levels[1:])]
@@ -250,7 +260,7 @@ def _report_of_case(case: Case, given: dict[str, Any], caveats: Sequence[str], *
     own: dict[str, Any] = {"target": case.targets, "metric": case.metric, "better": case.better}
     if "metric" in given and given["metric"] != (case.metric or choose_target(case.groups, warn=_ignore).metric):
         own = {}  # the study's target is a level of its own metric
-    own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed}
+    own |= {"baseline": baseline, "in_a_row": case.in_a_row, "failed": case.failed, "late_share": case.late_share}
     made = _report_of_groups(case.groups, rank_by=case.rank_by, **own | given, **more)
     return replace(made, is_study=True, caveats=[*made.caveats, *caveats])
 
@@ -259,7 +269,7 @@ def _claims(cases: Sequence[Case], reports: Mapping[str, Report], given: Mapping
     """Return the results of the study's claims, with the reason wherever a report's ranking disagrees."""
     if notice_of(each.groups for each in cases):
         return []
-    is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row"}
+    is_as_stated = not given.keys() & {"target", "metric", "better", "in_a_row", "late_share"}
     deciding = {
         label: (each.measure if is_as_stated else "", each.rankings[each.measure])
         for label, each in reports.items()
@@ -294,16 +304,39 @@ def _tuning_remarks(case: Case, report: Report) -> list[str]:
     if by not in _CRITERIA or measure is None or not report._ranking_verdict:
         return []
     suitable = "speed" if measure in COSTS else measure
-    if by in (measure, suitable) and target.metric in (column, column.replace("val_", "", 1)):
+    has_metric = target.metric in (column, column.replace("val_", "", 1))
+    if has_metric and measure == "late" and by in ("late", LATE_BY_TIME):
+        return _other_period_remarks(case, report, by)
+    if has_metric and by in (measure, suitable):
         return []
     metric, column = (label_or_key(each, target.labels) for each in (target.metric, column))
-    ranked = f"{WORDS[measure].word} to the target" if measure in COSTS else _CRITERIA["late"].format(metric)
-    tuned = _CRITERIA[by].format(column)
+    ranked = _CRITERIA["late"].format(metric, period=end_of_run(target.late_share))
+    if measure in COSTS:
+        ranked = f"{WORDS[measure].word} to the target"
+    tuned = _CRITERIA[by].format(column, period=end_of_run(case.late_share))
     line = f"Note: hyperparameters were tuned for the {tuned}, but methods are ranked by the {ranked}."
     remedy = f"'tuning: {{by: {suitable}}}'"
     if measure == "rounds" and not case.rank_by:
         remedy += " and 'rank_by: rounds'"
     return [f"{line} To tune for that, write {remedy} in the study."]
+
+
+def _other_period_remarks(case: Case, report: Report, by: str) -> list[str]:
+    """Return a line if the tuning and the ranking have the late mean of one metric over different periods."""
+    share = report.comparison.target.late_share
+    runs = [run for runs in without_references(case.groups).values() for run in runs]
+    if share != case.late_share:
+        remedy = f"write 'late_share: {share:.12g}' in the study"
+    elif by == LATE_BY_TIME and any(budget_of(run) != TIME for run in runs):
+        remedy = "run the study again"
+    else:
+        return []
+    tuned, ranked = (
+        _CRITERIA[by].format("value", period=end_of_run(case.late_share)),
+        end_of_budget([report.comparison]),
+    )
+    line = f"Note: hyperparameters were tuned for the {tuned}, but methods are ranked by that {ranked}."
+    return [f"{line} To tune for that, {remedy}."]
 
 
 def _no_streak(in_a_row: int) -> str:

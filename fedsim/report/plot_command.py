@@ -31,11 +31,17 @@ def main(
     labels: Labels | None = None,
     target: str | None = None,
     baseline: str | None = None,
+    late_share: str | None = None,
     **options: Unpack[CommandOptions],
 ) -> int:
-    """Draw a figure as :func:`fedsim.plots.main` does. ``target`` and ``baseline`` are for the ratios."""
+    """Draw a figure as :func:`fedsim.plots.main` does. ``target`` and ``baseline`` are for the ratios.
+
+    ``late_share`` is for the figures that need a report.
+    """
     check_choice("plot", name, [*plots.FIGURES, *FIGURES])
     unused = {} if name == RATIOS else {"target": target, "baseline": baseline}
+    if name not in FIGURES:
+        unused["late_share"] = late_share
     given = figure_options(options)
     style = style_of(given)
     if name in FIGURES:
@@ -57,7 +63,9 @@ def main(
         raise ConfigError(f"target={target}: must be one level; draw a figure for each")
 
     def draw() -> Figure:
-        report = make_report(directories, target=levels, metric=metric, baseline=baseline, labels=labels)
+        report = make_report(
+            directories, target=levels, metric=metric, baseline=baseline, labels=labels, late_share=late_share
+        )
         figure = FIGURES[name](report._outcomes, width, report._panels_and_options(None, None, given)[1])
         for ax in figure.axes:
             set_limits(ax, options)

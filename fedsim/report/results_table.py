@@ -22,8 +22,9 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.measures import COSTS, OWN, WORDS, finite_samples, run_values
 from fedsim.report.computed.outcome import Outcome, capitalized
 from fedsim.report.computed.pivot import Heading, pivot
+from fedsim.report.wording.late_texts import end_of_budget
 from fedsim.report.wording.opening import counted_warnings, warning_notes
-from fedsim.report.wording.overview import MISSES, last_fifth
+from fedsim.report.wording.overview import MISSES
 from fedsim.report.wording.paper import BOLD_KEY, as_text_table, cost_name, cost_title
 from fedsim.report.wording.tables import Cell, PaperTable, TextTable
 from fedsim.report.writing.formats import (
@@ -386,7 +387,7 @@ def _subject(outcomes: Sequence[Outcome], value: str) -> str:
     names = " or ".join(dict.fromkeys(each.with_unit(each.metric_name) for each in outcomes))
     targets = [each.comparison.target for each in outcomes]
     chosen_by = " or ".join(dict.fromkeys(readable_name(each.selection_column, each.labels) for each in targets))
-    late = f"averaged {last_fifth(outcomes[0].comparison)}"
+    late = f"averaged {end_of_budget(each.comparison for each in outcomes)}"
     when = {"late": late, "final": "at the end of the run", "best": f"at the best {chosen_by}"}
     return f"{outcomes[0].capital(names)}, {when[value]}"
 

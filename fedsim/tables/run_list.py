@@ -48,8 +48,9 @@ class RunList(list[Run]):
     def table(self) -> pd.DataFrame:
         """One row per run: ``reference``, ``diverged``, and the results of ``index.csv``, such as ``final_loss``.
 
-        ``late_NAME`` is the mean of the main metric over the last fifth of the run. If the study or the run has a
-        target, ``time_to_target`` has the seconds until it was reached, and infinity for a miss.
+        ``late_NAME`` is the mean of the main metric over the last fifth of the run's budget, or over the
+        ``late_share`` of its study. If the study or the run has a target, ``time_to_target`` has the seconds until it
+        was reached, and infinity for a miss.
         """
         return self._frames.table
 

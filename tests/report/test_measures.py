@@ -11,8 +11,9 @@ from support.written_runs import made_up_run as run
 
 from fedsim.core.errors import ConfigError
 from fedsim.report.computed.comparison import backhaul_of, compare
+from fedsim.report.computed.late import late_mean
 from fedsim.report.computed.measures import deciding_measure, rankings
-from fedsim.report.computed.run_metrics import how_diverged, late_mean, stated_directions
+from fedsim.report.computed.run_metrics import how_diverged, stated_directions
 from fedsim.report.computed.summaries import by_seed, cost_difference, totals
 from fedsim.report.computed.targets import Target, check_level, choose_target, cost_to_target, first_reaching
 from fedsim.runs.grouping.paired import Value

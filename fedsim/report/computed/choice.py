@@ -18,10 +18,12 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.records.directions import TRAIN_SET
 from fedsim.core.records.explosion import explosion
 from fedsim.core.records.log import METRIC_COLUMNS
+from fedsim.report.computed.late import late_mean, share_text
 from fedsim.report.computed.measures import COSTS, WORDS, cost_of_budget, spans_decades
-from fedsim.report.computed.run_metrics import late_mean, mean_or_nan
+from fedsim.report.computed.run_metrics import mean_or_nan
 from fedsim.report.computed.targets import Target, choose_target, cost_at_target
 from fedsim.runs import Run
+from fedsim.runs.grouping.cases import LATE_SHARE
 from fedsim.runs.grouping.paired import Value
 from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import validation_twin
@@ -29,7 +31,7 @@ from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
 CRITERIA = ("final", "late", "best", "mean", "time", "speed")
-"""What a run is judged by: the last value, the mean of those in the last fifth of its time, the best one, the mean
+"""What a run is judged by: the last value, the mean of those in the last part of its budget, the best one, the mean
 over virtual time, the time to the target, or its speed.
 
 By ``speed``, the candidates that reach the target with all seeds come first, and the mean of the curve along the ranked
@@ -105,6 +107,7 @@ class Criterion:
         in_a_row: the number of evaluations in a row that must reach it.
         cost: the key in ``COSTS`` along which ``speed`` measures.
         horizon: for ``speed``, the cost of the longest run that is compared. A shorter run keeps its last value.
+        late_share: for ``late``, the last part of the budget over which it averages.
     """
 
     column: str
@@ -114,6 +117,7 @@ class Criterion:
     in_a_row: int = 1
     cost: str = "time"
     horizon: float = 0.0
+    late_share: float = LATE_SHARE
 
     def __str__(self) -> str:
         if self.by == "time":
@@ -122,6 +126,8 @@ class Criterion:
             return f"speed ({WORDS[self.cost].word} to {self.column} {self.level:g})"
         if self.by == "speed":
             return f"speed (mean {self.column} over {WORDS[self.cost].word})"
+        if self.by == "late" and self.late_share != LATE_SHARE:
+            return f"late {self.column} (last {share_text(self.late_share)})"
         return f"{self.by} {self.column}"
 
     @property
@@ -145,7 +151,7 @@ class Criterion:
             if spans.any():
                 return float(np.average(values[spans > 0], weights=spans[spans > 0]))
         if self.by == "late":
-            return late_mean(run, self.column)
+            return late_mean(run, self.column, self.late_share)
         if self.by == "best":
             return float(values.max() if self.larger_is_better else values.min())
         if self.by == "mean" and times[-1] > times[0]:  # a value holds until the next evaluation
@@ -214,6 +220,7 @@ def criterion_for(
     warn: Warn,
     in_a_row: int = 1,
     rank_by: str = "",
+    late_share: float = LATE_SHARE,
 ) -> Criterion:
     """Return the criterion for complete runs. ``metric`` and ``better`` have the defaults of a report.
 
@@ -233,7 +240,7 @@ def criterion_for(
         raise ConfigError(f"by={by}: needs a target, such as 0.7")
     columns = {str(name): None for run in runs for name in run.history.columns}
     column = validation_column(target.metric, columns, runs[0].config, runs[0].manifest.get("known_solution") is True)
-    criterion = Criterion(column, target.larger_is_better, by, level, in_a_row)
+    criterion = Criterion(column, target.larger_is_better, by, level, in_a_row, late_share=late_share)
     if by != "speed":
         return criterion
     ranked = [run for run in runs if not is_reference(run)]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import NamedTuple
 
 from fedsim.core.records.directions import largest_difference
+from fedsim.report.computed.late import LatePeriod, late_period
 from fedsim.report.computed.measures import OWN, metric_value, over_folds, spans_decades
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.report.computed.summaries import by_seed
@@ -37,6 +39,8 @@ class PlannedComparison(NamedTuple):
     """Whether the numbers are a metric between 0 and 1."""
     remarks: Sequence[str] = ()
     """Sentences on unequal concurrency, and on why the general ranking has another result."""
+    period: LatePeriod = LatePeriod()
+    """The part of the runs that ``late`` covers."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +69,7 @@ def claim_results(cases: Sequence[Case]) -> list[ClaimResult]:
 
     def compared(claim: Claim, case: str, rival: str, tests: int) -> PlannedComparison:
         groups = {label: found[case].groups.get(label, ()) if case in found else () for label in (claim.method, rival)}
-        return _compare(groups, claim.by, targets.get(case), tests)._replace(case=case)
+        return _compare(groups, claim.by, targets.get(case), tests, cases[0].late_share)._replace(case=case)
 
     def judged(claim: Claim, tests: int) -> ClaimResult:
         comparisons = [compared(claim, case, rival, tests) for case in claim.cases for rival in claim.against]
@@ -86,11 +90,11 @@ def target_of(case: Case) -> Target:
     level = case.targets[0] if case.targets else None
     groups = prefer_finished(case.groups)
     target = choose_target(groups, metric=case.metric, level=level, better=case.better, warn=lambda _: None)
-    return replace(target, level=level, in_a_row=case.in_a_row, labels=case.labels)
+    return replace(target, level=level, in_a_row=case.in_a_row, labels=case.labels, late_share=case.late_share)
 
 
-def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -> PlannedComparison:
-    """Compare the first of two groups with the second."""
+def _compare(groups: Groups, by: str, target: Target | None, comparisons: int, share: float) -> PlannedComparison:
+    """Compare the first of two groups with the second. ``share`` is the study's ``late_share``."""
     (method, rival), is_cost = groups, by in CLAIM_COSTS
     values, by = _values(groups, by, target) if target else ({label: {} for label in groups}, by)
     samples, flaws = _samples_and_flaws(groups, values)
@@ -103,7 +107,8 @@ def _compare(groups: Groups, by: str, target: Target | None, comparisons: int) -
         flawed=(method in flaws, rival in flaws),
     )
     most = largest_difference(metric, (each.value for sample in samples for each in sample.values()))
-    return PlannedComparison("", rival, by, target, _clipped(judgement, most), flaws, most == 1)
+    period = late_period(chain.from_iterable(groups.values()), share)
+    return PlannedComparison("", rival, by, target, _clipped(judgement, most), flaws, most == 1, period=period)
 
 
 def _samples_and_flaws(

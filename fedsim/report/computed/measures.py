@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.core.records import costs
 from fedsim.report.computed.comparison import Comparison
-from fedsim.report.computed.run_metrics import late_mean
+from fedsim.report.computed.late import late_mean
 from fedsim.report.computed.summaries import by_seed, final_and_best
 from fedsim.report.computed.targets import Target, cost_to_target, first_reaching
 from fedsim.runs import Run
@@ -194,8 +194,10 @@ def metric_value(run: Run, target: Target, kind: str) -> Value | None:
         return None
     if kind == "best":
         return Value(final_and_best(run, target).get("best", math.nan))
+    if kind == "late":
+        return Value(late_mean(run, metric, target.late_share))
     values = run.column(metric)
-    return Value(late_mean(run, metric) if kind == "late" else float(values[~np.isnan(values)][-1]))
+    return Value(float(values[~np.isnan(values)][-1]))
 
 
 def _values(samples: Collection[Sample]) -> list[Value]:

@@ -1,4 +1,4 @@
-"""Reads the metrics of one run: their directions, their late mean, and whether they have diverged."""
+"""Reads the metrics of one run: their directions, and whether they have diverged."""
 
 from __future__ import annotations
 
@@ -37,20 +37,6 @@ def how_diverged(run: Run) -> str | None:
             ends_non_finite = isinstance(last, dict) and last.get(name, 0) is None
             metrics[name] = [*values[~np.isnan(values)], *([math.nan] if ends_non_finite else [])]
     return explosion(metrics, run.outcomes, stated_directions(run))
-
-
-def late_mean(run: Run, column: str) -> float:
-    """Return the mean of a metric over the evaluations in the last fifth of a run's time."""
-    return float(run.column(column)[late_rows(run, column)].mean())
-
-
-def late_rows(run: Run, column: str) -> np.ndarray:
-    """Return the numbers of the rows that :func:`late_mean` averages."""
-    rows = np.flatnonzero(~np.isnan(run.column(column)))
-    rows = rows[~run.within_rounds[rows] | (rows == rows[-1])]  # so that each round has the same weight
-    times = run.column("time")[rows]
-    # An evaluation at exactly four fifths is left out, however the product is rounded.
-    return np.compress(times >= min(0.8 * times[-1] * (1 + 1e-9), times[-1]), rows)
 
 
 def mean_or_nan(values: Iterable[float]) -> float:

@@ -16,6 +16,7 @@ from fedsim.core.records.directions import DIRECTIONS, assume_direction, directi
 from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL
 from fedsim.report.computed.run_metrics import how_diverged, metrics_of, stated_directions
 from fedsim.runs import Run, main_metric, print_warning
+from fedsim.runs.grouping.cases import LATE_SHARE
 from fedsim.runs.grouping.groups import Groups, without_references
 from fedsim.runs.grouping.paired import Value
 from fedsim.runs.loading import Warn
@@ -42,6 +43,8 @@ class Target:
     """The level is reached at the first of so many evaluations in a row that are at least as good."""
     labels: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     """The user's texts for metrics and settings, by key."""
+    late_share: float = LATE_SHARE
+    """The last part of the budget over which ``late`` averages the metric."""
 
     @property
     def name(self) -> str:

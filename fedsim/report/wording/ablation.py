@@ -10,8 +10,8 @@ from fedsim.plots.names import shown_label
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import capitalized
 from fedsim.report.computed.varied import Ablation
+from fedsim.report.wording.late_texts import end_of_budget
 from fedsim.report.wording.overview import (
-    SIMULATED_FIFTH,
     bounds_legend,
     goal_text,
     metric_words,
@@ -82,7 +82,9 @@ def _title(ablation: Ablation) -> str:
     outcome, measure = ablation.outcome, ablation.measure
     if measure in COSTS:
         return f"{WORDS[measure].word} to {goal_text(outcome.comparison.target, outcome.in_per_cent)}"
-    return outcome.metric_name if measure == OWN else f"mean {metric_words(outcome.comparison)} {SIMULATED_FIFTH}"
+    if measure == OWN:
+        return outcome.metric_name
+    return f"mean {metric_words(outcome.comparison)} {end_of_budget([outcome.comparison])}"
 
 
 def _titles(found: Sequence[Ablation]) -> str:

@@ -17,8 +17,9 @@ from fedsim.report.wording.gaps import (
     steadier_rivals,
     trailing_baseline,
 )
+from fedsim.report.wording.late_texts import end_of_run
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
-from fedsim.report.wording.overview import LAST_FIFTH, goal_text, level_text, metric_name, metric_words
+from fedsim.report.wording.overview import goal_text, level_text, metric_name, metric_words
 from fedsim.report.wording.sentences import as_subject, in_cases, named, named_or_counted
 from fedsim.report.wording.target_verdict import lucky_lead, other_targets
 from fedsim.report.wording.verdict import MORE_SEEDS, has_late_metric, seeds_text
@@ -70,9 +71,13 @@ def _ranking(outcome: Outcome) -> Ranking:
     return outcome.rankings[str(outcome.measure)]
 
 
+def _period(outcome: Outcome) -> str:
+    return end_of_run(outcome.comparison.target.late_share)
+
+
 def _measures(outcomes: Sequence[Outcome]) -> str:
     by_cost = [each for each in outcomes if each.measure in COSTS]
-    texts = [f"mean {metric_words(each.comparison)} {LAST_FIFTH}" for each in outcomes if each.measure not in COSTS]
+    texts = [f"mean {metric_words(each.comparison)} {_period(each)}" for each in outcomes if each.measure not in COSTS]
     if by_cost:
         costs = " or ".join(dict.fromkeys(WORDS[str(each.measure)].word for each in by_cost))
         goal, *others = dict.fromkeys(goal_text(each.comparison.target, each.in_per_cent) for each in by_cost)
@@ -175,7 +180,7 @@ def _best_by_metric(outcomes: Sequence[Outcome]) -> Aside:
     metric = " or ".join(dict.fromkeys(metric_name(each.comparison.target) for each in clear))
     leaders = _leaders(clear, len(outcomes), f"has significantly the best {metric}")
     gaps = _gaps([(each, _ranking(each).order[1]) for each in clear], len(clear), with_interval=False)
-    return Aside(f"{LAST_FIFTH.capitalize()}, {leaders}; the next method {gaps}.", ANSWER, brief=f"{leaders}.")
+    return Aside(f"{_period(clear[0]).capitalize()}, {leaders}; the next method {gaps}.", ANSWER, brief=f"{leaders}.")
 
 
 def _metric_of_leaders(outcomes: Sequence[Outcome]) -> Aside:
@@ -191,7 +196,8 @@ def _metric_of_leaders(outcomes: Sequence[Outcome]) -> Aside:
         return Aside("")
     (_, least), (_, most) = min(means), max(means)
     value = least if least == most else f"between {least} and {most}"
-    return Aside(f"The mean {metrics.pop()} of the method that reaches the target first is {value} {LAST_FIFTH}.")
+    period = _period(outcomes[0])
+    return Aside(f"The mean {metrics.pop()} of the method that reaches the target first is {value} {period}.")
 
 
 def _gaps(behind: Behind, cases: int, with_interval: bool = True) -> str:

@@ -12,8 +12,8 @@ from fedsim.core.records.gaps import BYPASSED
 from fedsim.core.records.special_cases import NOT_DETERMINISTIC, SPECIAL_CASES
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.findings import data_findings
+from fedsim.report.computed.late import late_rows
 from fedsim.report.computed.measures import COSTS, WORDS
-from fedsim.report.computed.run_metrics import late_rows
 from fedsim.report.computed.targets import Target, first_reaching
 from fedsim.report.wording.conditions import unpriced_work
 from fedsim.report.wording.data_use import data_use_warnings
@@ -111,19 +111,19 @@ def late_round_notes(comparisons: Mapping[str, Comparison]) -> list[str]:
         case = f"{len(found)} cases, such as {case}"
     where = f" in {case}" if case else ""
     return [
-        f"Note: the budget is in rounds, but the last fifth of time covers different rounds{where}: {text}. "
-        "The final values do not depend on this period."
+        f"Note: the budget is in rounds, but the late means have evaluations of different rounds{where}: {text}. "
+        "The final values do not depend on the spacing of evaluations."
     ]
 
 
 def _late_rounds(comparison: Comparison) -> dict[str, list[str]]:
     """Return the groups by the rounds that their late means cover; nothing unless all have one budget of rounds."""
     groups, metric = without_references(prefer_finished(comparison.groups)), comparison.target.metric
-    spans, budgets = defaultdict(list), set()
+    spans, budgets, share = defaultdict(list), set(), comparison.target.late_share
     for label, runs in groups.items():
         whole = [run for run in runs if run.summary.get("stopped") == "rounds" and run.has_metric(metric)]
         budgets |= {str(run.setting("rounds")) for run in whole}
-        if rounds := [int(each) for run in whole for each in run.column("round")[late_rows(run, metric)]]:
+        if rounds := [int(each) for run in whole for each in run.column("round")[late_rows(run, metric, share)]]:
             first, last = min(rounds), max(rounds)
             spans[f"round {last}" if first == last else f"rounds {first} to {last}"].append(label)
     return spans if len(budgets) == 1 and metric != "round" else {}

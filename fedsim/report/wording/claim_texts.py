@@ -12,8 +12,9 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.claims import ClaimResult, PlannedComparison
 from fedsim.report.computed.measures import OWN, WORDS
 from fedsim.report.wording.conditions import concurrency_warnings
+from fedsim.report.wording.late_texts import period_words
 from fedsim.report.wording.opening import Aside
-from fedsim.report.wording.overview import SIMULATED_FIFTH, bounds_legend, draws_text, goal_text, metric_name, wins_text
+from fedsim.report.wording.overview import bounds_legend, draws_text, goal_text, metric_name, wins_text
 from fedsim.report.wording.sentences import QUALIFIERS, named
 from fedsim.report.wording.tables import Cell, PaperTable
 from fedsim.runs.grouping.cases import AFTER_BASE, CLAIM_COSTS, Case
@@ -167,7 +168,11 @@ def _measure(each: PlannedComparison) -> str:
     if each.by in CLAIM_COSTS:
         return f"{WORDS[each.by].word if each.by in WORDS else each.by} to {_goal(each)}"
     metric = metric_name(each.target) if each.target else "metric"
-    names = {"late": f"mean {metric} {SIMULATED_FIFTH}", "final": f"final {metric}", OWN: f"{metric} on {OWN_ROWS}"}
+    names = {
+        "late": f"mean {metric} {period_words(each.period)}",
+        "final": f"final {metric}",
+        OWN: f"{metric} on {OWN_ROWS}",
+    }
     return names[each.by]
 
 

@@ -13,6 +13,7 @@ from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison
 from fedsim.report.computed.measures import COSTS, cost_ranking
 from fedsim.report.computed.targets import Target
+from fedsim.report.wording.late_texts import end_of_budget
 from fedsim.report.wording.tables import TextTable, interval_text, metric_text, with_caveats
 from fedsim.runs.grouping.groups import Interval
 from fedsim.runs.grouping.paired import Estimate, Pair
@@ -21,11 +22,6 @@ from fedsim.runs.grouping.ranking import Ranking
 from fedsim.runs.grouping.rounding import NONE, difference_texts, number_text, ratio_texts
 from fedsim.runs.meanings import labelled_title, readable_name
 from fedsim.runs.reference import is_reference
-
-LAST_FIFTH = "over the last fifth of the run"
-
-SIMULATED_FIFTH = "over the last fifth of simulated time"
-
 
 MISSES = (
     "A run that misses the target counts with its whole budget, which makes the mean a lower bound; (3/5) means that 3 "
@@ -206,7 +202,7 @@ def _legend(comparison: Comparison, ranking: Ranking, measure: str, places: Sequ
     ):
         parts.append("A comparison leaves out the seeds with which both methods miss")
     if target.metric != "round":
-        parts.append(f"Late: mean {metric_words(comparison)} {last_fifth(comparison)}")
+        parts.append(f"Late: mean {metric_words(comparison)} {end_of_budget([comparison])}")
     parts += [f"{place.capitalize()}: {meaning}" for place, meaning in _PLACES.items() if place in places]
     if has_tests and set(comparison.baselines.values()) - {*ranking.order[:1]}:
         parts.append("The place compares a method with the best, and p with the baseline")
@@ -282,11 +278,6 @@ def mid_sentence(label: str, metric: str) -> str:
     if first.istitle() and first.lower() in ("test", "validation", "training", *readable_name(metric, {}).split()):
         return label[0].lower() + label[1:]
     return label
-
-
-def last_fifth(comparison: Comparison) -> str:
-    """Return the period of the late metric for a caption. The time of a deployment is not simulated."""
-    return SIMULATED_FIFTH if comparison.time_unit == "virtual s" else "over the last fifth of each run's time"
 
 
 def level_text(target: Target, percent: bool) -> str:

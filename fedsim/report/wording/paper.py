@@ -10,13 +10,13 @@ from fedsim.plots.panels import all_methods
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import Outcome, capitalized
 from fedsim.report.wording.gaps import open_rivals
+from fedsim.report.wording.late_texts import end_of_budget
 from fedsim.report.wording.overview import (
     LARGER_GAP,
     MISSES,
     bounds_legend,
     cost_text,
     has_weaker_larger_gap,
-    last_fifth,
     pair_text,
     wins_text,
 )
@@ -250,7 +250,7 @@ def _metric_sentence(outcomes: Sequence[Outcome]) -> str:
 
 def period_text(outcomes: Sequence[Outcome]) -> str:
     """Return when the metric is measured."""
-    late = f"averaged {last_fifth(outcomes[0].comparison)}"
+    late = f"averaged {end_of_budget(each.comparison for each in outcomes)}"
     own, keys = "at the end of each run, mean over sites", {each.metric_key for each in outcomes}
     return late if OWN not in keys else own if len(keys) == 1 else f"{late} (on own rows: {own})"
 

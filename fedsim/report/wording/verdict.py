@@ -23,8 +23,9 @@ from fedsim.report.wording.gaps import (
     steadier_rivals,
     trailing_baseline,
 )
+from fedsim.report.wording.late_texts import end_of_run
 from fedsim.report.wording.opening import ANSWER, RIVALS, Aside
-from fedsim.report.wording.overview import LAST_FIFTH, draws_text, goal_text, metric_name, metric_words, p_text
+from fedsim.report.wording.overview import draws_text, goal_text, metric_name, metric_words, p_text
 from fedsim.report.wording.sentences import as_subject, named, named_or_counted
 from fedsim.report.wording.target_verdict import lucky_lead, missed_target, other_targets
 from fedsim.runs.grouping.cases import Case
@@ -119,6 +120,7 @@ class _Sentences:
         self.comparison, self.ranking, self.measure, self.percent = comparison, ranking, measure, percent
         self.best, *self.others = ranking.order
         self.goal = goal_text(comparison.target, percent)
+        self.period = end_of_run(comparison.target.late_share)
         self.second, self.baseline = runner_up(ranking), trailing_baseline(comparison, ranking)
 
     def lead(self) -> str:
@@ -126,7 +128,7 @@ class _Sentences:
         ranking, best = self.ranking, named(self.best)
         if self.best in self.comparison.diverged:
             best += ", which has diverged,"
-        criterion = f"mean {metric_words(self.comparison)} {LAST_FIFTH}"
+        criterion = f"mean {metric_words(self.comparison)} {self.period}"
         if self.measure in COSTS:
             criterion = ranking.name.replace("target", self.goal)
         mean, seeds = self._mean(ranking, self.best), seeds_text([ranking])
@@ -225,11 +227,11 @@ class _Sentences:
             is_winner = self.ranking.first == [top]
             start = f"{named(top)} {'also has' if is_winner else 'has'} significantly the best {metric}"
             lead = f"{named(second)} {gap.form.format(gap.number)}"
-            text = f"{start} {LAST_FIFTH} ({self._mean(late, top)}); {lead}."
+            text = f"{start} {self.period} ({self._mean(late, top)}); {lead}."
             return Aside(text) if is_winner else Aside(text, ANSWER, brief=f"{start}; {lead}.")
         if self.best not in late.order:
             return ""
-        text = f"{named(self.best)} has a mean {metric} of {self._mean(late, self.best)} {LAST_FIFTH}"
+        text = f"{named(self.best)} has a mean {metric} of {self._mean(late, self.best)} {self.period}"
         if late.beats(top, self.best):
             return Aside(f"{text}; that of {named(top)} is significantly better ({self._mean(late, top)}).", ANSWER)
         return Aside(f"{text}.")

@@ -43,7 +43,8 @@ from fedsim.plots.text import literal, wrapped
 from fedsim.plots.theme import magnification
 from fedsim.report.computed.measures import COSTS, OWN, WORDS
 from fedsim.report.computed.outcome import Outcome
-from fedsim.report.wording.overview import goal_text, last_fifth, mid_sentence
+from fedsim.report.wording.late_texts import end_of_budget
+from fedsim.report.wording.overview import goal_text, mid_sentence
 from fedsim.report.wording.paper import period_text, seeds_phrase, tie_text, unmarked_rivals
 from fedsim.runs.grouping.group_list import notice_of
 from fedsim.runs.grouping.groups import prefer_evaluated, without_references
@@ -224,7 +225,7 @@ def _ratio_key(outcomes: Sequence[Outcome]) -> str:
     else:
         parts.append("no difference is tested")
     if any(each.measure == "late" for each in outcomes):
-        parts.append(f"late: mean {last_fifth(outcomes[0].comparison)}")
+        parts.append(f"late: mean {end_of_budget(each.comparison for each in outcomes)}")
     if any(each.estimates[label].bound for each in rankings for label in each.order):
         parts.append("arrow: a bound, because runs miss the target")
     return literal("; ".join(parts))

@@ -9,6 +9,7 @@ import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,12 @@ from fedsim.runs.grouping.group_list import Groups
 
 _OPTIONAL_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
 """Keys of texts that a stored case may lack."""
+
+LATE_SHARE = 0.2
+"""The default of ``late_share``: the part of the budget over which ``late`` averages."""
+
+LATE_BY_TIME = "late_by_time"
+"""In ``Case.tuned_by``: the mean over the last fifth of a run's time, whatever its budget was."""
 
 AFTER_BASE = "stated after the results of the base"
 """An entry of ``Claim.changed`` that is no setting."""
@@ -63,7 +70,7 @@ class Case:
         scenario: label of the scenario; empty without scenarios.
         setting: key of the varied setting; empty without one.
         value: its value as text.
-        targets, metric, better, baseline, in_a_row, figure, title, rank_by: as in the study file.
+        targets, metric, better, baseline, in_a_row, figure, title, rank_by, late_share: as in the study file.
         groups: the final runs, by the label of the method.
         failed: the labels of methods without a complete run.
         tuned_by: the criterion of the tuning and its column, such as ``final val_accuracy``; empty without tuning.
@@ -95,6 +102,7 @@ class Case:
     limitations: Sequence[str] = ()
     trials: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
+    late_share: float = LATE_SHARE
 
     @property
     def label(self) -> str:
@@ -179,7 +187,9 @@ def _is_case(entry: Any) -> bool:
     """Return whether an entry has the keys and types of a case. The file of another person may contain anything."""
     return (
         isinstance(entry, dict)
-        and entry.keys() | {"figure", "claims", "limitations", "labels", *_OPTIONAL_TEXTS} == vars(Case()).keys()
+        and entry.keys() | {"figure", "claims", "limitations", "labels", "late_share", *_OPTIONAL_TEXTS}
+        == vars(Case()).keys()
+        and is_late_share(entry.get("late_share", LATE_SHARE))
         and all(isinstance(entry.get(key, {}), dict) for key in ("figure", "labels"))
         and _are_texts(list(entry.get("labels", {}).values()))
         and all(isinstance(entry.get(key, ""), str) for key in _OPTIONAL_TEXTS)
@@ -193,6 +203,11 @@ def _is_case(entry: Any) -> bool:
             for key, kind in (("groups", (str,)), ("failed", (str,)), ("targets", (int, float)))
         )
     )
+
+
+def is_late_share(value: Any) -> bool:
+    """Return whether a value is a number above 0 and at most 1."""
+    return isinstance(value, Real) and not isinstance(value, bool) and 0 < float(value) <= 1
 
 
 def _are_texts(value: Any) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from fedsim.core.disk.files import read_yaml
 from fedsim.core.errors import ConfigError, FedsimError
-from fedsim.formats.studies import is_tuning_of_study
+from fedsim.formats.studies import is_tuning_of_study, upgraded_case
 from fedsim.runs.grouping.cases import checked_cases, methods_by_label
 from fedsim.runs.grouping.group_list import (
     CASE_LIST,
@@ -51,7 +51,8 @@ class StoredStudy:
         if self.finished:
             self.groups = listed_groups(folder) or {}
             if (folder / CASE_LIST).is_file():
-                self.cases = checked_cases(read_mapping(folder / CASE_LIST).get("cases"), folder / CASE_LIST)
+                entries = checked_cases(read_mapping(folder / CASE_LIST).get("cases"), folder / CASE_LIST)
+                self.cases = [upgraded_case(each) for each in entries]
         elif self.plan:
             self.cases = checked_cases(self.plan.cases, folder / PLAN_FILE)
             for each in self.plan.methods:

@@ -45,7 +45,7 @@ def _case(study: Study, name: str, scenario: Scenario, point: Mapping[str, Any])
     figure = dict(study.figure)
     labels = figure.pop("labels", {})
     case = replace(case, setting_label=labels.get(case.setting, ""), labels=labels)
-    return replace(case, in_a_row=study.in_a_row, figure=figure, rank_by=study.rank_by)
+    return replace(case, in_a_row=study.in_a_row, figure=figure, rank_by=study.rank_by, late_share=study.late_share)
 
 
 def _study_of_case(study: Study, case: Case, scenario: Scenario, point: Mapping[str, Any]) -> Study:

@@ -9,7 +9,7 @@ from typing import Any
 from fedsim.configuration.choices import EXECUTION
 from fedsim.core.checks import check_choice, reject_truth_value, suggest
 from fedsim.core.errors import ConfigError
-from fedsim.runs.grouping.cases import CLAIM_COSTS, CLAIM_MEASURES, Claim
+from fedsim.runs.grouping.cases import CLAIM_COSTS, CLAIM_MEASURES, LATE_SHARE, Claim
 from fedsim.studies.definition.study import CLAIM_KEYS, Study
 
 REQUIRED = ("text", "method", "against", "by")
@@ -105,6 +105,10 @@ def claim_conditions(claim: Claim, study: Study) -> dict[str, Any]:
     methods = [each for each in study.methods if each.label in (claim.method, *claim.against)]
     if any(each.grid for each in methods):
         found["tuning"] = study.tuning_seeds, study.by, study.tuning_metric, *study.search_options.items()
+    is_tuned_late = study.by == "late" or (study.by == "speed" and study.lacks_target_for("time"))
+    uses_late = claim.by == "late" or (is_tuned_late and any(len(each.points) > 1 for each in methods))
+    if uses_late and study.late_share != LATE_SHARE:
+        found["late_share"] = study.late_share
     found |= {f"method {each.label}": each for each in methods}
     found["chosen"] = [
         values[each.label] for values in study.chosen.values() for each in methods if each.label in values

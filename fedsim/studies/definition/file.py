@@ -15,7 +15,9 @@ from fedsim.core.checks import check_bool, check_choice, check_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.records.directions import DIRECTIONS
 from fedsim.report.computed.choice import CRITERIA, NEED_TARGET
+from fedsim.report.computed.late import check_late_share
 from fedsim.report.computed.measures import COSTS
+from fedsim.runs.grouping.cases import LATE_SHARE
 from fedsim.studies.definition import sections
 from fedsim.studies.definition.base_merge import on_base
 from fedsim.studies.definition.claims import read_claims, with_fitting_claims
@@ -104,6 +106,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         chosen=content["chosen"],
         in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
         rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
+        late_share=_late_share(content.get("late_share")),
         title=sections.read_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
@@ -139,13 +142,17 @@ def _unstated_criterion(study: Study) -> str:
     return "late" if study.lacks_target_for(by) else by
 
 
+def _late_share(value: Any) -> float:
+    return LATE_SHARE if value is None else check_late_share(value)
+
+
 def _metric(value: Any) -> str | None:
     return None if value is None else str(value)
 
 
 def _replace_sections(content: dict[str, Any], changes: dict[str, Any]) -> None:
     """Apply the changes that remove or replace a key of the study as a whole. They are removed from ``changes``."""
-    whole = ("scenarios", "vary", "in_a_row", "rank_by", "title", "claims", "limitations")
+    whole = ("scenarios", "vary", "in_a_row", "rank_by", "late_share", "title", "claims", "limitations")
     for key in (*whole, "target"):
         if changes.pop(f"~{key}", ...) is not ...:
             content.pop(key, None)

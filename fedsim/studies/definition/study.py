@@ -9,11 +9,11 @@ from itertools import product
 from typing import Any
 
 from fedsim.core.errors import ConfigError, ListForNumberError
-from fedsim.runs.grouping.cases import Claim, label_in
+from fedsim.runs.grouping.cases import LATE_SHARE, Claim, label_in
 
 STUDY_KEYS = (
     "settings", "budget", "seeds", "tuning", "target", "metric", "better", "baseline", "figure", "methods", "scenarios",
-    "vary", "chosen", "in_a_row", "rank_by", "title", "claims", "limitations",
+    "vary", "chosen", "in_a_row", "rank_by", "late_share", "title", "claims", "limitations",
 )  # fmt: skip
 
 Grid = Mapping[str, Sequence[Any]]
@@ -133,6 +133,7 @@ class Study:
     in_a_row: int = 1
     tuning_metric: str | None = None
     rank_by: str = ""
+    late_share: float = LATE_SHARE
     title: str = field(default="", compare=False)
     claims: Sequence[Claim] = ()
     name: str = field(default="", compare=False)
@@ -226,10 +227,11 @@ class Study:
         values = (dict(self.settings), dict(self.budget), list(self.seeds), tuning, list(self.targets))
         of_cases = {label: each.content for label, each in self.scenarios.items()}, dict(self.vary), by_case
         others = self.metric, self.better, baseline, dict(self.figure), methods
+        share = None if self.late_share == LATE_SHARE else self.late_share
         rule = self.in_a_row if self.in_a_row > 1 else None
         claims = [_claim_content(each) for each in self.claims if {each.method, *each.against} <= methods.keys()]
         texts = self.title, claims, [vars(each) if each.when else each.text for each in self.limitations]
-        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, *texts), strict=True)
+        entries = zip(STUDY_KEYS, (*values, *others, *of_cases, rule, self.rank_by, share, *texts), strict=True)
         return {key: value for key, value in entries if value}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from fedsim.core.errors import FedsimError
 from fedsim.core.messages.warning_kinds import about
@@ -124,12 +125,13 @@ class Tuning:
 
     def _criterion(self, case: Case, runs: Sequence[Run]) -> Criterion:
         study, by = self._study, self._study.by
+        find = partial(criterion_for, runs, warn=self._warn, in_a_row=study.in_a_row, late_share=study.late_share)
         if study.tuning_metric is not None:
-            return criterion_for(runs, by, study.tuning_metric, None, None, self._warn, study.in_a_row)
+            return find(by, study.tuning_metric, None, None)
         level = case.targets[0] if case.targets else None
         if by == "speed" and level is None:
             by = "late"
-        return criterion_for(runs, by, study.metric, study.better, level, self._warn, study.in_a_row, study.rank_by)
+        return find(by, study.metric, study.better, level, rank_by=study.rank_by)
 
     def _choose(self, folds: Sequence[Search]) -> dict[str, Choice]:
         """Return the choices of a method. Single folds often choose the edge of a grid, so all must share a doubt."""

@@ -12,7 +12,7 @@ import fedsim
 from fedsim.plots.bands import evaluations
 from fedsim.report import make_report
 from fedsim.report.computed.choice import Criterion
-from fedsim.report.computed.run_metrics import late_mean
+from fedsim.report.computed.late import late_mean
 from fedsim.report.computed.targets import Target, cost_to_target
 from fedsim.strategies.fedasync import FedAsync
 
