@@ -25,6 +25,7 @@ from fedsim.problems.sharing import UNTRAINED, Sharing, warn_of_untrained
 
 if TYPE_CHECKING:
     from fedsim.problems.evaluating.evaluator import Assistance
+    from fedsim.problems.evaluating.module_metrics import ModuleMetric
     from fedsim.problems.gradients.stackable import StackableModule
     from fedsim.problems.manual_layers.chains import Chain
     from fedsim.problems.manual_layers.layers import ManualLayer
@@ -209,8 +210,10 @@ class Problem(Overridable, Recorded, ABC):
             "data=temperatures clients=4"
         )
 
-    def add_metric(self, name: str, metric: ModelMetric) -> None:
+    def add_metric(self, name: str, metric: ModelMetric | ModuleMetric) -> None:
         """Add a metric to the result of :meth:`evaluate`. It is computed for the test examples.
+
+        The setting ``evaluate_fn`` adds a metric of the module itself, which a run computes for its global model.
 
         Raises:
             ConfigError: if the problem has no test examples with classes.
@@ -407,6 +410,14 @@ class Details:
     def evaluates_train(self) -> bool:
         """Return whether the problem has the setting ``evaluate_train``."""
         return False
+
+    def has_module_metrics(self) -> bool:
+        """Return whether a metric of the module itself was added, as by the setting ``evaluate_fn``."""
+        return False
+
+    def module_metrics(self, x: Tensor) -> dict[str, float]:
+        """Return the numbers of these metrics for a model of one architecture."""
+        return {}
 
     def absent_classes(self) -> Callable[[int], int] | None:
         """Return a function that counts the classes which a client lacks; None unless each example has one class."""

@@ -1,1 +1,1 @@
-"""Supports computations with torch: GPUs, a budget of memory, generators of threads, and the losses of steps."""
+"""Supports computations with torch: GPUs, a budget of memory, generators of threads, losses, and single numbers."""

@@ -10,7 +10,9 @@ from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.problems.scoring.metric_columns import first_target
 
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")
-_OTHERS = ("metrics", "targets", "monitor", "server_examples", "output", "channels_last", "evaluate_train")
+_OTHERS = (
+    "metrics", "targets", "monitor", "server_examples", "output", "channels_last", "evaluate_train", "evaluate_fn",
+)  # fmt: skip
 _OF_PERSONAL_MODELS = ("private", "buffers")
 
 

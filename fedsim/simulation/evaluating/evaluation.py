@@ -18,7 +18,6 @@ from typing import Any, Final, Literal
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.communication.privacy import Privacy
@@ -28,6 +27,7 @@ from fedsim.core.messages.repeats import DIVERGENCE
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.core.records import explosion
 from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL, Log
+from fedsim.core.tensors.numbers import one_number
 from fedsim.core.vectors import ALIGNED, column_blocks, same_bits
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, each_model
@@ -35,20 +35,22 @@ from fedsim.problems.base import details_of
 from fedsim.simulation.accounts.base import AccountedRun
 from fedsim.simulation.evaluating import divergence
 from fedsim.simulation.evaluating.best import BestModel, validation_metric
+from fedsim.simulation.evaluating.module_metrics import check_free_names, module_metrics
 from fedsim.simulation.evaluating.personal_measure import (
     Columns,
     client_metrics,
     client_summary,
     column_summary,
+    columns_of_rows,
     evaluate_clients,
     has_private_parameters,
     is_evaluated,
     personal_summary,
+    rows_of_clients,
     summary_of_clients,
     train_set_summary,
     with_personal_measure,
 )
-from fedsim.simulation.evaluating.records import one_number
 from fedsim.simulation.state.run_state import RunState, logger, weakly
 from fedsim.strategy import Asynchronous, Peers, Reference, Strategy
 
@@ -405,13 +407,13 @@ class Evaluation:
             and all(vectors.ndim == 1 for vectors in views.values())  # the models of all clients are not copied
         ):
             copies = {name: vector.clone() for name, vector in views.items()}
-            self._deferred = partial(self._evaluate_views, progress, copies, other_metrics, optional, key)
+            self._deferred = partial(self._evaluate_views, progress, copies, sim.current, other_metrics, optional, key)
             return
         if include_clients:
             self._add_clients(other_metrics, self._client_columns())
         if is_personal:
             optional = personal_summary(self._client_columns(), sim.problem) | optional
-        self._evaluate_views(progress, views, other_metrics, optional, key)
+        self._evaluate_views(progress, views, sim.current, other_metrics, optional, key)
 
     def _training_loss(self) -> dict[str, float]:
         """Return ``train_loss`` of the updates since the last call, if there is one and the run is not private."""
@@ -423,16 +425,23 @@ class Evaluation:
         self,
         progress: tuple[Any, ...],
         views: Mapping[str, Tensor],
+        published: Tensor,
         other_metrics: dict[str, float],
         optional: dict[str, float],
         key: tuple[str, int] | None,
     ) -> None:
-        """Evaluate views, and add a row with their metrics and the others; see :func:`_add_new`, :meth:`_views_key`."""
+        """Evaluate views, and add a row with their metrics and the others; see :func:`_add_new`, :meth:`_views_key`.
+
+        ``published`` is the server's model at the moment of the views, which need not include a global one.
+        """
         if self._reusable is not None and self._reusable[0] == key:
             metrics = dict(self._reusable[1])
         else:
             with self._seeded():
                 metrics = _view_metrics(self.sim, views, self._client_columns)
+            measured = module_metrics(self.sim, views.get("global", published))
+            check_free_names(measured, {*metrics, *other_metrics})
+            metrics |= measured
             self._reusable = None if key is None else (key, dict(metrics))
         _add_metrics(metrics, other_metrics, "the strategy or the clients")
         _add_new(metrics, optional)
@@ -527,10 +536,7 @@ def _view_metrics(sim: RunState, views: Mapping[str, Tensor], of_clients: Callab
         elif architectures_of(problem):
             view_metrics = _own_architecture_metrics(sim, view, vectors)
         else:
-            rows = list(_metrics_of_rows(problem, vectors))
-            names = dict.fromkeys(name for row in rows for name in row)  # the mappings of a metric may differ
-            columns = {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
-            view_metrics = column_summary(columns, problem)
+            view_metrics = column_summary(columns_of_rows(list(_metrics_of_rows(problem, vectors))), problem)
         if view != "global":
             view_metrics = {f"{view}_{name}": value for name, value in view_metrics.items()}
         if vectors.ndim == 2:
@@ -549,14 +555,9 @@ def _metrics_of_rows(problem: Problem, vectors: Tensor) -> Iterator[dict[str, fl
         yield latest[alignment][1]
 
 
-def _rows_of_clients(sim: RunState, vectors: Tensor) -> NDArray[np.int64]:
-    """Return the client of each row of a stack. It has one for each client, or for each client with examples."""
-    return np.arange(sim.clients) if len(vectors) == sim.clients else np.flatnonzero(sim.samples)
-
-
 def _own_architecture_metrics(sim: RunState, view: str, vectors: Tensor) -> dict[str, float]:
     """Return the metrics of a stack, of whose rows only the architecture of their client counts."""
-    clients, models = _rows_of_clients(sim, vectors), list(each_model(sim.problem))
+    clients, models = rows_of_clients(sim, vectors), list(each_model(sim.problem))
     if len(clients) != len(vectors):
         raise SimulationError(f"the view '{view}' has {len(vectors)} models: it must have one, or one for each client")
     columns = Columns()
@@ -571,7 +572,7 @@ def _consensus_of(sim: RunState, vectors: Tensor) -> float:
     """Return :func:`consensus` of a stack; with several architectures, each row's distance from the mean of its own."""
     if not architectures_of(sim.problem):
         return consensus(vectors)
-    of_rows = sim.architecture_of[_rows_of_clients(sim, vectors)]
+    of_rows = sim.architecture_of[rows_of_clients(sim, vectors)]
     stacks = (vectors[of_rows == number][:, sim.architectures[number]] for number in np.unique(of_rows))
     return sum(len(each) * consensus(each) for each in stacks) / len(vectors)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -106,6 +106,17 @@ def clients_and_models(
             model: Tensor = (models if is_one else models[client])[part]  # type: ignore[index]
             whole = model if problem.sharing is None else problem.sharing.whole(model, private.get(client))
             yield problem, np.array([client]), whole
+
+
+def rows_of_clients(sim: RunState, vectors: Tensor) -> NDArray[np.int64]:
+    """Return the client of each row of a stack. It has one for each client, or for each client with examples."""
+    return np.arange(sim.clients) if len(vectors) == sim.clients else np.flatnonzero(sim.samples)
+
+
+def columns_of_rows(rows: Sequence[Mapping[str, float]]) -> Columns:
+    """Return the metrics of several models as columns. Their names may differ, as the mappings of a metric do."""
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
 
 
 def client_summary(columns: Columns, problem: Problem) -> dict[str, float]:

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.checks import check_accuracy, suggest
 from fedsim.core.errors import ConfigError
+from fedsim.problems.architectures import each_model
+from fedsim.problems.base import Problem, details_of
 from fedsim.report.computed.choice import validation_column
 from fedsim.runs import main_metric
 from fedsim.runs.provenance.traits import has_known_solution
@@ -53,6 +55,12 @@ def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float],
     if measured is not None and measured.endswith("accuracy") and initial[measured] <= 1:  # else it is in per cent
         for level in study.targets:
             check_accuracy("target", level)
+
+
+def initial_module_metrics(problem: Problem) -> dict[str, float]:
+    """Return the numbers of ``problem.evaluate_fn`` for the initial model, of the first architecture if it has many."""
+    first, part = next(each_model(problem))
+    return details_of(first).module_metrics(problem.initial()[part])
 
 
 def _measured_by_problem(metric: str, initial: Mapping[str, float]) -> str | None:
