@@ -17,7 +17,6 @@ from fedsim.core.records.directions import DIRECTIONS
 from fedsim.report.computed.choice import CRITERIA, NEED_TARGET
 from fedsim.report.computed.late import check_late_share
 from fedsim.report.computed.measures import COSTS
-from fedsim.runs.grouping.cases import LATE_SHARE
 from fedsim.studies.definition import sections
 from fedsim.studies.definition.base_merge import on_base
 from fedsim.studies.definition.claims import read_claims, with_fitting_claims
@@ -104,9 +103,7 @@ def _study(content: Mapping[str, Any], changes: Mapping[str, Any]) -> Study:
         scenarios=scenarios,
         vary=vary,
         chosen=content["chosen"],
-        in_a_row=check_int("in_a_row", content.get("in_a_row", 1), minimum=1),
-        rank_by=check_choice("rank_by", content["rank_by"], (*COSTS, "late")) if content.get("rank_by") else "",
-        late_share=_late_share(content.get("late_share")),
+        **_ranking_fields(content),
         title=sections.read_title(content.get("title")),
         claims=read_claims(content.get("claims")),
         limitations=read_limitations(content.get("limitations")),
@@ -142,8 +139,14 @@ def _unstated_criterion(study: Study) -> str:
     return "late" if study.lacks_target_for(by) else by
 
 
-def _late_share(value: Any) -> float:
-    return LATE_SHARE if value is None else check_late_share(value)
+def _ranking_fields(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a study that say how its runs are ranked."""
+    fields: dict[str, Any] = {"in_a_row": check_int("in_a_row", content.get("in_a_row", 1), minimum=1)}
+    if content.get("rank_by"):
+        fields["rank_by"] = check_choice("rank_by", content["rank_by"], (*COSTS, "late"))
+    if content.get("late_share") is not None:
+        fields["late_share"] = check_late_share(content["late_share"])
+    return fields
 
 
 def _metric(value: Any) -> str | None:
