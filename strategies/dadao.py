@@ -55,6 +55,8 @@ from fedsim import (
 class Gradient(LocalSGD):
     """Computes grad F_i(x) over all examples of the peer."""
 
+    times_only_steps = True
+
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"gradient": TensorSpec((layout.size,), layout.dtype)}

@@ -194,6 +194,7 @@ class Fit(SurrogateRule):
     """The first task of a round, which sends w_i."""
 
     sent_as_statistics = ("w",)
+    times_only_steps = True
 
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
@@ -225,6 +226,7 @@ class SurrogateSteps(SurrogateRule):
     """The second task of a round: steps along the corrected gradient of the surrogate."""
 
     replaced_methods = ("run", "make_steps", "direction")  # a user's rule must not override these
+    times_only_steps = True
 
     @override
     def planned_work(self, task: PlannedTask) -> list[Work]:

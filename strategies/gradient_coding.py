@@ -112,6 +112,7 @@ class CodedGradients(LocalSGD):
     late: int = 0
     results: int = 1
     trains_alone = uses_copies = True
+    times_only_steps = True
 
     @override
     def prepare(self, problem: Any) -> None:

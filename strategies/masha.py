@@ -68,6 +68,8 @@ def decompress(codec: Compression, message: Mapping[str, Tensor], like: Tensor) 
 class AnchorGradient(LocalSGD):
     """Computes F_m(w) at a new anchor and sends it uncompressed. The client keeps it as its state ``anchor``."""
 
+    times_only_steps = True
+
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"anchor": TensorSpec((layout.size,), layout.dtype)}
@@ -97,6 +99,7 @@ class Difference(LocalSGD):
 
     codec: Compression = field(default_factory=Compression)
     gamma: float | None = None
+    times_only_steps = True
 
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:

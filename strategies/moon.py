@@ -16,21 +16,20 @@ Departures  The authors add a projection head to their models. Here the model is
             can name the layer whose output is z. In a client's first task x_i = x^t, so the term has no gradient; in
             their code that holds in the first round, and later newcomers have their random initial model as x_i.
 
-The two further forward passes take two thirds of the time of a gradient. Unless time follows from FLOPs, it counts
-whole gradients, so a step takes as long as two. With mu = 0 this is FedAvg.
+A step makes two further forward passes. Where time is given per step, it takes as long as 5/3 gradients. With mu = 0
+this is FedAvg.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import ceil
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, softplus
 from typing_extensions import override
 
-from fedsim import LocalSGD, LossContext, PlannedTask, Work, check_features, check_number
+from fedsim import LocalSGD, LossContext, check_features, check_number
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -54,23 +53,10 @@ class ContrastiveSteps(LocalSGD):
         super().prepare(problem)
         check_features(problem, self.layer, "strategy.layer")
 
-    @property
-    @override
-    def gradients_per_step(self) -> int:
-        return ceil(5 * super().gradients_per_step / 3) if self.mu else super().gradients_per_step
-
-    @override
-    def planned_work(self, task: PlannedTask) -> list[Work]:
-        if not self.mu:
-            return super().planned_work(task)
-        added = ceil(2 * super().gradients_per_step / 3)
-        work = super().planned_work(task._replace(gradients_per_step=task.gradients_per_step - added))
-        models = 2 if task.has_state else 1  # x^t and x_i, which are equal in a client's first task
-        of_loss = [each for each in work if each.kind not in ("loss", "input_gradient")]
-        return work + [Work("loss", models * each.batches, models * each.examples) for each in of_loss]
-
     def client_loss(self, module: nn.Module, batch: Any, client: LossContext) -> Tensor:
         """Return l(x) - mu log(e^a / (e^a + e^b)), which is l(x) + mu log(1 + e^(b - a))."""
+        if not self.mu:
+            return super().client_loss(module, batch, client)
         models = client.current, client.downloaded, client.previous
         z, z_server, z_previous = (model.features(self.layer).flatten(1) for model in models)
         b_minus_a = (cosine_similarity(z, z_previous) - cosine_similarity(z, z_server)) / self.temperature

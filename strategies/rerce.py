@@ -84,6 +84,7 @@ class ProximalStep(LocalSGD):
     downlink_noise: float = 0.0
     penalty: float = 1.0
     replaced_methods = ("run", "origin", "finish", "payload_spec")  # a user's rule must not override these
+    times_only_steps = True
 
     def prepare(self, problem: Problem) -> None:
         """For the exact solver, check that the gradient is linear."""

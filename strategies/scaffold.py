@@ -71,6 +71,7 @@ class ScaffoldSteps(TrackingSGD):
 
     option: str = "II"
     sums_gradients = True  # each step adds g_i(y) to gradient_sum
+    times_only_steps = True
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -56,6 +56,8 @@ from fedsim import (
 class FullGradient(LocalSGD):
     """Sends a client's gradient, or its change if the server has sent the previous model, too."""
 
+    times_only_steps = True
+
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"gradient": TensorSpec((layout.size,), layout.dtype)}

@@ -62,6 +62,8 @@ from fedsim.strategies.masha import AnchorGradient
 class GradientChange(LocalSGD):
     """Computes grad F_i(x_t) - grad F_i(w). The client state ``anchor`` is grad F_i(w)."""
 
+    times_only_steps = True
+
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         return {"change": TensorSpec((layout.size,), layout.dtype)}
@@ -85,6 +87,7 @@ class ProximalStep(LocalSGD):
 
     lr: float = 0.1
     solver_steps: int = 20
+    times_only_steps = True
 
     @override
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:

@@ -101,9 +101,17 @@ def expected_task_seconds(fed: Federation, job: LocalSGD) -> NDArray[np.float64]
         ConfigError: if the rule decides during the training how long a task takes. A strategy that uses this function
             should call :meth:`LocalSGD.require_known_duration` in its constructor, before the run writes any file.
     """
+    return task_seconds(fed, job, with_counted_passes=True)
+
+
+def task_seconds(fed: Federation, job: LocalSGD, with_counted_passes: bool) -> NDArray[np.float64]:
+    """Return :func:`expected_task_seconds`, or only that of the declared work, which never needs a trial step."""
     job.require_known_duration()
     ids = np.arange(fed.clients)
-    gradients = job.local_steps(ids, fed.samples) * job.gradients_per_step + job.extra_gradients(fed.samples)
+    steps = job.local_steps(ids, fed.samples)
+    gradients = steps * job.gradients_per_step + job.extra_gradients(fed.samples)
+    if with_counted_passes:
+        gradients = gradients + fed._further_gradients(job, steps)
     return np.maximum(fed.expected_seconds(ids, gradients), 1e-9)
 
 

@@ -7,6 +7,7 @@ import pandas as pd
 
 from fedsim.core.checks import LONGEST_SECONDS
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.core.records.costs import GRADIENTS_PER_STEP
 from fedsim.devices.step_terms import STEP_TIMES, TERMS
 from fedsim.runs import Run
 
@@ -19,10 +20,14 @@ def is_dropin(run: Run) -> bool:
     return run.clock == "wall" and "flower" in run.config
 
 
-def gradients_per_step(run: Run) -> int | None:
+def gradients_per_step(run: Run) -> float | None:
     """Return how many gradients each local step of a run has computed; None if this is unknown."""
     count = run.manifest.get("gradients_per_step")
-    return count if type(count) is int and 0 < count < 2**31 else None
+    if not (type(count) is int and 0 < count < 2**31):
+        return None
+    counted = run.summary.get(GRADIENTS_PER_STEP) if run.manifest.get("counts_passes") else None
+    # A simulation charges the counted passes, so the speeds of its devices must not include them, too.
+    return counted if isinstance(counted, float) and count < counted < 2**31 else count
 
 
 def step_terms(run: Run) -> list[str]:

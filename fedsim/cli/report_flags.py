@@ -18,7 +18,7 @@ def add_table_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--value",
         help="for --table: late (mean over the end of the budget; default), final, best on validation data, "
-        "or rounds, time, bytes or joules to the target",
+        "or rounds, time, bytes, computation or joules to the target",
     )
 
 

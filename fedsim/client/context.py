@@ -161,8 +161,7 @@ class Context(ABC):
     def loss(self, x: Tensor, batch: Any = None) -> Tensor:
         """Return each client's mean loss at its row of ``x [n, d]``, without dropout, as float64 numbers ``[n, 1]``.
 
-        This is for methods without gradients. It takes a third of the time of :meth:`grad`, which a rule must declare
-        (:meth:`LocalSGD.extra_gradients`, :meth:`LocalSGD.planned_work`).
+        This is for methods without gradients. Where time is given per step, it takes a third of that of :meth:`grad`.
 
         Args:
             x: parameters, ``[n, d]``.
@@ -176,7 +175,7 @@ class Context(ABC):
     def features(self, x: Tensor, layer: str | None = None) -> list[tuple[Tensor, Tensor]]:
         """Return the features ``[samples, F]`` and the targets of each client's examples, at its row of ``x [n, d]``.
 
-        The model is in evaluation mode. A rule must declare this forward pass, as for :meth:`loss`.
+        The model is in evaluation mode. This forward pass takes as long as :meth:`loss`.
 
         Args:
             x: parameters, ``[n, d]``.

@@ -53,7 +53,8 @@ class LossContext(ABC):
     """The client whose loss is computed, and the models that it has.
 
     Only ``current`` has gradients, and is in training mode. The other models are constants in evaluation mode, each
-    with its own running statistics and private layers. They share the one module, and its frozen weights.
+    with its own running statistics and private layers. They share the one module, and its frozen weights. Each of
+    them takes the virtual time of a forward pass, unless only its ``parameters`` are read.
 
     Attributes:
         id: the client's id.

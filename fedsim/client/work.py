@@ -11,6 +11,9 @@ from fedsim.core.vectors import Layout
 
 KINDS = ("gradient", "private_gradient", "shared_gradient", "input_gradient", "loss")
 
+LOSSES_IN_GRADIENT = 3
+"""So many forward passes cost as much as a gradient, unless their FLOPs are counted."""
+
 
 class Work(NamedTuple):
     """Passes of the model over batches, or other arithmetic."""

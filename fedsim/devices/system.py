@@ -161,7 +161,10 @@ class System:
             SimulationError: if a method of a user's model does not return whole numbers.
         """
         arguments = [np.array(column) for column in zip(*tasks, strict=True)]
-        columns = self.durations(*arguments)
+        down, training, *others = self.durations(*arguments)
+        if arguments[2].dtype.kind == "f" and np.asarray(training).dtype.kind == "f":
+            training = np.rint(training).astype(np.int64)  # a model that is right for whole steps has got fractions
+        columns = down, training, *others
         methods = ((self.network, "down"), (self.compute, "durations"), (self.network, "up"))
         for (model, method), duration in zip(methods, columns[:3], strict=True):  # the last column has shares
             if np.asarray(duration).dtype.kind not in "iu":

@@ -58,6 +58,7 @@ from fedsim.flower.messages import (
     LOSS,
     NOISE,
     NUMBERS,
+    PASSES,
     SAMPLES,
     ClientOffer,
     MessageError,
@@ -246,6 +247,8 @@ def _train_with_state(
         reply[CASES] = ConfigRecord(dict.fromkeys(result.special_cases, True))
     if result.loss is not None and learner.sends_losses:
         reply[LOSS] = ConfigRecord({"value": result.loss})
+    if result.passes is not None:
+        reply[PASSES] = ConfigRecord(result.passes._asdict())
     return reply
 
 

@@ -71,7 +71,8 @@ def _add_entries(sim: Simulation, state: dict[str, Any]) -> None:
         state["private_names"] = _declared_head(sim) if getattr(sim.problem, "private", None) == "head" else []
     _add(state, accepted=0, statistics=new["statistics"], special_cases=[], read_round_limit=True)
     _add(state["tasks"], untrained={}, sums=None, server_link={}, server_queue={}, columns=[])
-    _add(state["tasks"], **{name: new["tasks"][name] for name in ("waiting_states", "rule_changes")})
+    _add(state["tasks"], **{name: new["tasks"][name] for name in ("waiting_states", "rule_changes", "further_passes")})
+    _add(state["tasks"], computation=None)  # that of the earlier tasks is unknown
     _add(state["links"], logged_backhaul=0, peer_links=None)
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks

@@ -9,6 +9,8 @@ from typing import Literal
 
 import numpy as np
 
+from fedsim.core.errors import ConfigError
+from fedsim.core.records.costs import COMPUTATION, EXAMPLE_GRADIENTS
 from fedsim.runs import Run
 from fedsim.runs.grouping.folds import fold_of
 from fedsim.runs.grouping.groups import Groups, t_interval
@@ -51,9 +53,18 @@ def mean_and_band(by_run: Floats, band: Band, geometric: bool = False) -> tuple[
         return (np.exp(mean), np.exp(low), np.exp(high)) if geometric else (mean, low, high)
 
 
+def _column_of(run: Run, x: str) -> str:
+    """Return the column of a run's history for an axis."""
+    if x != COMPUTATION:
+        return x
+    if not run.has_cost(EXAMPLE_GRADIENTS):
+        raise ConfigError(f"x={x}: {run.path or 'a run'} has not recorded its computation; choose another axis")
+    return EXAMPLE_GRADIENTS
+
+
 def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
     """Return the positions of a run's evaluations on the x axis, strictly ascending, and the values of a metric."""
-    xs, values = (np.asarray(run.column(name), dtype=np.float64) for name in (x, metric))
+    xs, values = (np.asarray(run.column(name), dtype=np.float64) for name in (_column_of(run, x), metric))
     # Not every evaluation has every metric. Missing values at the end are those of a model that has diverged, unless
     # the metric is measured by clients.
     kept = ~np.isnan(values)

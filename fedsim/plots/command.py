@@ -26,6 +26,7 @@ from fedsim.plots.curves import (
     consensus,
     draw_curves,
     metric_against_bytes,
+    metric_against_computation,
     metric_against_rounds,
     metric_against_time,
     metric_against_updates,
@@ -116,6 +117,7 @@ FIGURES: dict[str, FigureType] = {
     "rounds": _curves(metric_against_rounds, "a metric against rounds", "round"),
     "updates": _curves(metric_against_updates, "a metric against updates received", "updates"),
     "bytes": _curves(metric_against_bytes, "a metric against traffic, up plus down", "bytes"),
+    "computation": _curves(metric_against_computation, "a metric against the clients' computation", "computation"),
     "staleness": FigureType(staleness, "staleness of the applied updates", options=LIMITS),
     "events": FigureType(
         events, "a column of the events against time or another column", options=(*LIMITS, "xscale", "yscale")

@@ -1,4 +1,4 @@
-"""Figures with a line for each group of runs: metrics against time, rounds, updates or bytes.
+"""Figures with a line for each group of runs: metrics against time, rounds, updates, bytes or computation.
 
 The runs of a *group* differ only in their seed. The line of a group is the mean over its runs.
 """
@@ -53,9 +53,14 @@ from fedsim.runs.own_rows import OWN_ROWS, is_judged_on_other_sites, own_means
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
-XAxis = Literal["time", "bytes", "round", "updates"]
+XAxis = Literal["time", "bytes", "round", "updates", "computation"]
 """Columns of a run's history that can be on the x axis."""
-X_LABELS = {"bytes": "traffic, up + down (MB)", "round": "round", "updates": "updates received"}
+X_LABELS = {
+    "bytes": "traffic, up + down (MB)",
+    "round": "round",
+    "updates": "updates received",
+    "computation": "computation (gradients of one example)",
+}
 """Labels of the x axis. The label for ``time`` also names the clock, which is virtual or real."""
 
 MAXIMUM_POINTS = 200
@@ -115,7 +120,8 @@ def metric_against(
 
     Args:
         runs: see :mod:`fedsim.plots`.
-        x: column for the x axis: ``time`` (s), ``round``, ``updates``, or ``bytes`` (in both directions, MB).
+        x: column for the x axis: ``time`` (s), ``round``, ``updates``, ``bytes`` (in both directions, MB), or
+            ``computation`` (gradients of one example).
         metric: column of ``metrics``; default: the first of accuracy, distance and loss that all runs have.
         ax: axes to draw on; default: a new figure with a legend.
         options: :class:`CurveOptions` such as ``band``, and :class:`StyleOptions` such as ``colors``.
@@ -334,6 +340,13 @@ def metric_against_bytes(
 ) -> Axes:
     """Draw a metric against the traffic in both directions; see :func:`metric_against`."""
     return metric_against(runs, "bytes", metric, ax, **options)
+
+
+def metric_against_computation(
+    runs: Runs, ax: Axes | None = None, metric: str | None = None, **options: Unpack[FigureOptions]
+) -> Axes:
+    """Draw a metric against the computation of all clients; see :func:`metric_against`."""
+    return metric_against(runs, "computation", metric, ax, **options)
 
 
 def consensus(runs: Runs, ax: Axes | None = None, **options: Unpack[FigureOptions]) -> Axes:

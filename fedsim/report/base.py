@@ -261,8 +261,8 @@ class BaseReport(ABC):
             columns: the settings whose values are the columns, such as ``partition.alpha``; default: the scenarios and
                 the varied setting of a study, or else the data and the partition.
             value: the number of each run: ``late``, the mean over the end of its budget (default); ``final``; or
-                ``best``, at the best validation value; or ``rounds``, ``time``, ``bytes`` or ``joules`` to the
-                first target.
+                ``best``, at the best validation value; or ``rounds``, ``time``, ``bytes``, ``computation`` or
+                ``joules`` to the first target.
             headings: other texts for columns, scenarios or the setting, such as ``{"iid": "IID"}``.
 
         Raises:

@@ -85,9 +85,9 @@ class Report(BaseReport):
 
     @cached_property
     def rankings(self) -> dict[str, Ranking]:
-        """The ranking by each measure: ``time``, ``rounds``, ``bytes`` and ``joules`` to the first target, and the
-        ``late`` and ``final`` metric; ``own_rows`` if natural clients train alone. Measures that the runs do not have
-        are left out."""
+        """The ranking by each measure: ``time``, ``rounds``, ``bytes``, ``computation`` and ``joules`` to the first
+        target, and the ``late`` and ``final`` metric; ``own_rows`` if natural clients train alone. Measures that the
+        runs do not have are left out."""
         return rankings(self.comparison)
 
     @cached_property

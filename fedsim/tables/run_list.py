@@ -50,7 +50,7 @@ class RunList(list[Run]):
 
         ``late_NAME`` is the mean of the main metric over the last fifth of the run's budget, or over the
         ``late_share`` of its study. If the study or the run has a target, ``time_to_target`` has the seconds until it
-        was reached, and infinity for a miss.
+        was reached, and infinity for a miss; ``computation_to_target`` has the gradients of one example.
         """
         return self._frames.table
 
@@ -84,7 +84,8 @@ class RunList(list[Run]):
         ``reference``, such as centralized training, has its final value at both ends of the other curves.
 
         Args:
-            x: ``time`` (s), ``round`` (or ``rounds``), ``updates``, or ``bytes`` (in both directions).
+            x: ``time`` (s), ``round`` (or ``rounds``), ``updates``, ``bytes`` (in both directions), or
+                ``computation`` (gradients of one example).
             metric: a column of :attr:`metrics`; default: all.
             points: the largest number of points of a grid, 200 by default; or the positions of one grid for all runs.
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
 from numbers import Real
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from zlib import crc32
 
 import numpy as np
@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD, StepTerms
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
+from fedsim.client.passes import PassCounter, Passes
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.tensors.device_copies import moved
 from fedsim.core.tensors.step_losses import StepLosses, collecting
@@ -28,6 +29,7 @@ from fedsim.problems import Problem
 from fedsim.problems.examples.training_set import device_examples
 from fedsim.problems.uses.client_loss import TaskLoss
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
+from fedsim.training.counting import CountingContext
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
 from fedsim.training.large_steps import LargeSteps, StepsInC, StepsInPieces, is_dense
@@ -65,6 +67,8 @@ class StackContext(Context):
     """``[n, b]``: the statistics after the first gradient over all examples. They count if the rule makes no steps."""
     has_raised_steps = False
     """Whether the rule has set ``steps`` to more than the task has batches for."""
+    counter: PassCounter | None = None
+    """Counts the passes of a rule that does not declare them."""
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
     """:meth:`Problem.example_losses`."""
     features_of: Callable[[Tensor, int, str | None], tuple[Tensor, Tensor]]
@@ -95,7 +99,19 @@ class StackContext(Context):
 
     def run(self, rule: LocalSGD) -> dict[str, Tensor]:
         """Train the stack by a rule, and return what the clients upload."""
-        return rule.run(self)
+        if self.counter is None:
+            return rule.run(self)
+        return rule.run(cast(Context, CountingContext(self, self.counter)))
+
+    def passes_of(self, row: int) -> Passes | None:
+        """Return the passes of a task after the rule has run; None if they were not counted."""
+        if self.counter is None or not self.samples[row]:
+            return None
+        return self.counter.of_row(row, int(self.steps[row]))
+
+    def rows_in(self, batch: Any) -> int:
+        """Return how many clients have examples in a mini-batch; they are the first rows."""
+        return self.running
 
     def final_statistics(self) -> Tensor:
         """Return the running statistics ``[n, b]`` that the clients have after the rule has run; ``b`` may be 0."""
@@ -234,7 +250,7 @@ class ProblemContext(StackContext):
     def run(self, rule: LocalSGD) -> dict[str, Tensor]:
         if not rule.has_own_loss:
             return super().run(rule)
-        self._own_loss = TaskLoss(self._problem, rule, self, self._whole(self._downloaded.view(1, -1), 0))
+        self._own_loss = TaskLoss(self._problem, rule, self, self._whole(self._downloaded.view(1, -1), 0), self.counter)
         try:
             payload = super().run(rule)
             if rule.keeps_previous_model:
@@ -419,6 +435,11 @@ class EngineContext(StackContext):
             self._batch = batch
             yield batch
         self.running = len(self.clients)
+
+    @override
+    def rows_in(self, batch: Any) -> int:
+        count: int = batch.client_count
+        return count
 
     @override
     def _positions_in(self, batch: Any, row: int) -> Integers:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedsim.client.numbers import Numbers
+from fedsim.client.passes import Passes
 from fedsim.core.errors import TaskError
 
 
@@ -83,6 +84,8 @@ class TaskResult:
     """The warnings that a Ray worker has logged while it trained the task's group. The driver repeats them."""
     special_cases: tuple[str, ...] = field(default=(), kw_only=True)
     """The :mod:`~fedsim.core.records.special_cases` that the trainer has met."""
+    passes: Passes | None = field(default=None, kw_only=True)
+    """The passes of the model that the rule has requested; None if they were not counted."""
 
 
 def out_of_memory_message(tasks: int) -> str:

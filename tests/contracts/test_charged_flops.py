@@ -7,6 +7,7 @@ a plain loop of the method is counted instead.
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from fedsim.data.partitions import Iid
 from fedsim.devices.device_classes import DeviceCompute
 from fedsim.pool import InlinePool
 from fedsim.problems.pooled import pooled
+from fedsim.problems.sharing import PREVIOUS
 from fedsim.problems.uses.trainer_copies import narrow_problem
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput
@@ -115,6 +117,9 @@ def on_a_device(sim: Any, task: TaskInput, examples: int) -> float:
     problem = sim.problem if rule._narrowing is None else narrow_problem(sim.problem, *rule._narrowing)
     if getattr(sim.strategy, "pools_examples", False):
         problem = pooled(problem)
+    if rule.keeps_previous_model and PREVIOUS not in task.state:  # a first task is charged as much as a later one
+        whole = problem.initial() if problem.sharing is None else problem.sharing.initial
+        task = replace(task, state=task.state | {PREVIOUS: torch.cat([whole, whole.new_zeros(1)])})
     trainer = GroupTrainer(problem, {task.job: rule}, sim.randomness)
     trainer.prepare_alone(task)
     with Products() as counter:

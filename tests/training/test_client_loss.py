@@ -194,10 +194,10 @@ def test_without_their_terms_the_methods_are_fedavg(more: dict[str, Any]) -> Non
         assert (other.summary["time"], other.summary["up_bytes"]) == (plain.summary["time"], plain.summary["up_bytes"])
 
 
-def test_the_first_round_of_moon_is_fedavg_in_twice_the_time_with_the_same_traffic() -> None:
+def test_the_first_round_of_moon_is_fedavg_in_five_thirds_of_the_time_with_the_same_traffic() -> None:
     plain, moon = (simulate(kind(fedsim.LocalSGD(**WHOLE)), problem_of(network()), 1) for kind in (FedAvg, Moon))
     assert difference(plain.model, moon.model) < 1e-12
-    assert moon.summary["time"] == 2 * plain.summary["time"]
+    assert moon.summary["time"] == pytest.approx(5 / 3 * plain.summary["time"])
     applied = moon.events[moon.events.outcome == "applied"]
     assert set(applied.up_bytes) == set(applied.down_bytes) == {57 * 8}
 

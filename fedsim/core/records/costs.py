@@ -6,6 +6,12 @@ from typing import NamedTuple
 
 JOULES, BACKHAUL = "joules", "backhaul_bytes"
 
+COMPUTATION, EXAMPLE_GRADIENTS = "computation", "example_gradients"
+"""The name of the clients' computation in reports and figures, and that of its column in ``metrics``."""
+
+GRADIENTS_PER_STEP = "gradients_per_step"
+"""The key of a summary with the computation of the updates that have arrived, divided by their examples."""
+
 
 class Ranked(NamedTuple):
     """The words with which reports rank methods by a cost until the target."""
@@ -45,6 +51,12 @@ COSTS = [
     Cost("round", "rounds", is_whole=True, ranked=Ranked("rounds", "rounds", "as many rounds")),
     Cost("updates", "updates", is_whole=True),
     Cost("bytes", "bytes", is_whole=True, ranked=Ranked("bytes", "traffic", "as much traffic", "bytes")),
+    Cost(
+        EXAMPLE_GRADIENTS,
+        None,
+        is_whole=False,
+        ranked=Ranked(COMPUTATION, "computation", "as much computation", "example gradients"),
+    ),
     Cost(
         JOULES,
         "joules",

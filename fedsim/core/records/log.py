@@ -20,6 +20,7 @@ from fedsim.core.disk.files import open_plain, write_draft
 from fedsim.core.errors import FedsimError, error_text
 from fedsim.core.process import total_memory
 from fedsim.core.records.arrow import from_numpy, from_values, to_numpy
+from fedsim.core.records.costs import EXAMPLE_GRADIENTS
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -109,6 +110,7 @@ METRIC_COLUMNS = {
     "samples": "int64",
     "up_bytes": "int64",
     "down_bytes": "int64",
+    EXAMPLE_GRADIENTS: "float64",
 }
 """First columns of ``metrics``, one row per evaluation: the progress of the run up to the evaluation.
 
@@ -119,6 +121,9 @@ METRIC_COLUMNS = {
 - ``samples``: how many examples were processed for them
 - ``up_bytes``: bytes sent up
 - ``down_bytes``: bytes sent down
+- ``example_gradients``: the computation of all clients, in gradients of one example, also that of running and lost
+  tasks. A forward pass counts a third, and a narrower model its share of the FLOPs. The column is missing for Flower
+  apps, and for runs that were begun before fedsim 0.15.0
 
 One float64 column per metric follows. Strategies may add others, see :meth:`fedsim.Strategy.metrics`.
 

@@ -14,6 +14,7 @@ from fedsim.client import LocalSGD, TensorSpec
 from fedsim.client.numbers import unplanned
 from fedsim.core.checks import check_int, check_number
 from fedsim.core.event_queue import NS, Phase
+from fedsim.core.records.costs import EXAMPLE_GRADIENTS
 from fedsim.federation import Clients, Task
 from fedsim.flower.dropin.federation import AppFederation
 from fedsim.flower.dropin.mailboxes import Request
@@ -46,6 +47,8 @@ class AppTasks(Lifecycle):
 
     def __init__(self, sim: AppFederation, train_config: Mapping[str, Any]) -> None:
         super().__init__(sim, sim.evaluation.finish_deferred)
+        self.computation = None  # the app's code trains
+        sim.evaluation.log.columns.pop(EXAMPLE_GRADIENTS, None)
         self.configs = _RoundConfigs(train_config, sim.settings, "on_fit_config_fn")
         self.valid_updates = 0
         self.used_messages: list[str] = []

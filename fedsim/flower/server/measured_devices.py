@@ -70,7 +70,7 @@ class MeasuredSpeeds(Compute):
     def draw_seconds_per_step(self, clients: int, draw: Draw) -> NDArray[np.float64]:
         return np.full(clients, np.nan)
 
-    def measure(self, client: int, gradients: int, training: float, total: float) -> None:
+    def measure(self, client: int, gradients: float, training: float, total: float) -> None:
         """Update the speed of a client after a task.
 
         Args:

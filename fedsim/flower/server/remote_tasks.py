@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -151,13 +151,14 @@ class RemoteTasks(Lifecycle):
                 self.failures.add(task.client, task_end.error_text)
             return
         self.failures.in_a_row[task.client] = 0
+        message = {} if task.input is None else task.input.message
         self._store(task, task_end.result)
         if task_end.report is not None and task_end.report.state_changes:
             self._untrained.pop(task.id, None)
-        self._set_times(task, task_end, now)
+        self._set_times(task, task_end, now, message)
         task.end_event = sim.queue.add(now, Phase.ARRIVAL, ("arrive", task), task.client, task.id)
 
-    def _set_times(self, task: LiveTask, task_end: TaskEnd, now: int) -> None:
+    def _set_times(self, task: LiveTask, task_end: TaskEnd, now: int, message: Mapping[str, Tensor]) -> None:
         """Set the measured times of a task, and update the speed of its client.
 
         The node reports only how long the training took, because the clocks of two machines may differ. If the
@@ -167,6 +168,7 @@ class RemoteTasks(Lifecycle):
             task: the task.
             task_end: the node's reply, which has no report if the update failed a check.
             now: when the update arrived (ns).
+            message: the tensors that the strategy has sent with the task.
         """
         sim, report = self.sim, task_end.report
         total = now - task.arguments.dispatched_at
@@ -182,7 +184,8 @@ class RemoteTasks(Lifecycle):
         if rule.trains_at_dispatch:
             task.steps = report.steps
             task.samples = int(rule.examples(np.array([task.steps]), np.array([report.samples]))[0])
-        gradients = report.steps * task.gradients_per_step + task.extra_gradients
+        self.preparation.task_work.charge(sim, task, message, None)  # with the passes that the node has counted
+        gradients = report.steps * task.gradients_per_step + task.extra_gradients + task.further_gradients
         sim.speeds.measure(task.client, gradients, training / NS, total / NS)
         if report.pause:
             sim.connections.pause(task.client, now, report.pause)

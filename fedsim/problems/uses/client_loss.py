@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from fedsim.client import Context, LocalSGD, LossContext, ModelOnBatch
 from fedsim.client.context import ExampleChange
+from fedsim.client.passes import PassCounter
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import cpu_generator, torch_seeded
 from fedsim.data.batching.batches import copied
@@ -30,6 +31,7 @@ from fedsim.problems.sharing import PREVIOUS
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.problems.uses.counted_models import CountedModel
 from fedsim.problems.uses.features import FeatureLayer, before_head, feature_layer, reading
 
 
@@ -41,12 +43,16 @@ class TaskLoss:
         rule: the local rule that trains the task.
         ctx: the context of the task, a stack with one row.
         downloaded: the model ``[p + b]`` with which the task begins; is not changed.
+        counter: counts the further passes of the loss; None if the rule declares them.
     """
 
-    def __init__(self, problem: Problem, rule: LocalSGD, ctx: Context, downloaded: Tensor) -> None:
+    def __init__(
+        self, problem: Problem, rule: LocalSGD, ctx: Context, downloaded: Tensor, counter: PassCounter | None = None
+    ) -> None:
         if not isinstance(problem, Supervised):  # a node's loader may return another problem than the run's
             raise ConfigError(f"problem: {type(problem).__name__} has no torch module, which client_loss() needs")
         self.problem, self.rule, self.ctx, self.downloaded = problem, rule, ctx, aligned_vector(downloaded)
+        self.counter = counter
         self._flat = flat = gradients_of(problem).flat
         self.module, self.layout = flat.module, flat.layout
         self.parameter_count = self.layout.size - self.layout.statistics
@@ -77,6 +83,8 @@ class TaskLoss:
             return self._loss(client, self.problem.batch_of(client, batch, seed))
 
     def _loss(self, client: int, batch: Batch) -> Tensor:
+        if self.counter is not None:
+            self.counter.note_loss(len(batch))
         with self.problem.call.computing():
             loss: Any = self.rule.client_loss(self.module, batch, _Client(self, client, batch))
         if not isinstance(loss, Tensor) or loss.shape not in ((), (len(batch),)):
@@ -241,20 +249,34 @@ class _Client(LossContext):
         self._task, self._batch = task, batch
         self.id, self.step = client, task.ctx.step
         self.message, self.state = _Row(task.ctx.message), _Row(task.ctx.state)
-        self.current = _Current(task, batch)
+        self.current = self._counted(_Current(task, batch))
+
+    def _counted(self, model: _Model) -> ModelOnBatch:
+        counter = self._task.counter
+        return model if counter is None else CountedModel(model, counter, len(self._batch), model._is_training)
 
     @cached_property
-    @override
-    def downloaded(self) -> ModelOnBatch:
-        return _Constant(self._task, self._batch, self._task.downloaded)
+    def _downloaded(self) -> ModelOnBatch:
+        return self._counted(_Constant(self._task, self._batch, self._task.downloaded))
 
     @cached_property
-    @override
-    def previous(self) -> ModelOnBatch:
+    def _previous(self) -> ModelOnBatch:
         task = self._task
         if not task.rule.keeps_previous_model:
             raise ConfigError("local: a rule that uses client.previous must set keeps_previous_model = True")
-        return self.downloaded if task.previous is None else _Constant(task, self._batch, task.previous)
+        if task.previous is None:
+            return self._downloaded
+        return self._counted(_Constant(task, self._batch, task.previous))
+
+    @property
+    @override
+    def downloaded(self) -> ModelOnBatch:
+        return _by_name(self._downloaded, "downloaded")
+
+    @property
+    @override
+    def previous(self) -> ModelOnBatch:
+        return _by_name(self._previous, "previous")
 
     @override
     def model_at(self, x: Tensor) -> ModelOnBatch:
@@ -263,7 +285,7 @@ class _Client(LossContext):
             raise ValueError(f"model_at() needs a vector like the model's, {[p]}, got {list(x.shape)}")
         whole, private = task.downloaded.clone(), task.ctx.private
         whole[:p] = x.detach() if private is None else torch.where(private, whole[:p], x.detach())
-        return _Constant(task, self._batch, whole)
+        return self._counted(_Constant(task, self._batch, whole))
 
     @override
     def loss_of(self, outputs: Tensor) -> Tensor:
@@ -291,3 +313,9 @@ class _Client(LossContext):
             dtype = torch.promote_types(task.layout.dtype, torch.float32)
             task.class_counts[self.id] = labels.bincount(minlength=problem.outputs).to(task.downloaded.device, dtype)
         return task.class_counts[self.id].clone()
+
+
+def _by_name(model: ModelOnBatch, name: str) -> ModelOnBatch:
+    if isinstance(model, CountedModel):
+        model.note_name(name)
+    return model

@@ -245,7 +245,7 @@ def criterion_for(
         return criterion
     ranked = [run for run in runs if not is_reference(run)]
     cost = rank_by if rank_by in COSTS else cost_of_budget(ranked)
-    if COSTS[cost].is_optional and not all(run.has_metric(COSTS[cost].column) for run in ranked):
+    if not all(run.has_cost(COSTS[cost].column) for run in ranked):
         return replace(criterion, by="late")  # which then ranks the methods, too
     return replace(criterion, cost=cost)
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
 from fedsim.core.errors import ConfigError
-from fedsim.core.records.costs import limited_costs, optional_costs
+from fedsim.core.records.costs import limited_costs
 from fedsim.core.records.directions import DIRECTIONS, assume_direction, direction
 from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL
 from fedsim.report.computed.run_metrics import how_diverged, metrics_of, stated_directions
@@ -293,7 +293,7 @@ def cost_to_target(run: Run, target: Target, column: str) -> Value | None:
     For a miss, it is the cost of the whole run, or the budget if the run has given up earlier, as by ``patience``.
     """
     # The time and traffic of a reference mean nothing.
-    has_costs = not is_reference(run) and (column not in optional_costs() or run.has_metric(column))
+    has_costs = not is_reference(run) and run.has_cost(column)
     if target.level is None or not has_costs or not run.has_metric(target.selection_column):
         return None
     if (reached := cost_at_target(run, target, column)) is not None:

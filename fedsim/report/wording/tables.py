@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from fedsim.plots.style import MEGABYTE
 from fedsim.report.computed.comparison import Comparison, backhaul_of
+from fedsim.report.computed.computation import computation_of, counting_runs, has_computation, relative_computation
 from fedsim.report.computed.concurrency import work_of
 from fedsim.report.computed.energy import energy_of, has_energy
 from fedsim.report.computed.summaries import Summary, cost_difference
@@ -18,8 +19,9 @@ from fedsim.runs import Run
 from fedsim.runs.grouping.folds import seed_count
 from fedsim.runs.grouping.groups import Interval, distinctions
 from fedsim.runs.grouping.labels import strategy_name
+from fedsim.runs.grouping.paired import Estimate
 from fedsim.runs.grouping.ranking import Mark
-from fedsim.runs.grouping.rounding import NONE, decimals_for, rounded
+from fedsim.runs.grouping.rounding import NONE, decimals_for, number_text, ratio_texts, rounded
 from fedsim.runs.reference import is_reference
 
 _MEAN = "mean ± half-width of the 95 % confidence interval"
@@ -66,6 +68,8 @@ def text_tables(comparison: Comparison) -> list[TextTable]:
     energy = [_energy_table(comparison)] if has_energy(comparison) else []
     tables = [*_result_tables(comparison), _totals_table(comparison), *differences, *energy]
     tables += _backhaul_tables(comparison)
+    if has_computation(comparison):
+        tables.append(_computation_table(comparison))
     return [with_caveats(tables[0], comparison), *tables[1:]]
 
 
@@ -225,6 +229,49 @@ def _energy_table(comparison: Comparison) -> TextTable:
     caption = f"energy of the clients, {_MEAN} over seeds"
     note = "Servers, the core network and idle power are not counted. Wasted: tasks whose updates were not applied"
     return TextTable(caption, list(compress(shown, shown.values())), rows, [note])
+
+
+def _computation_table(comparison: Comparison) -> TextTable:
+    """Return the table of the clients' computation, with a row for each group and target."""
+    has_target = comparison.target.level is not None
+    shown = {
+        "group": True,
+        "target": len(comparison.targets) > 1,
+        "gradients per local step": True,
+        "computation to target": has_target,
+        "relative to the baseline": has_target and bool(comparison.baselines),
+        "whole run": True,
+    }
+    rows = []
+    for label, runs in comparison.groups.items():
+        for target in comparison.targets:
+            per_step, to_target, total = computation_of(comparison, label, target).values()
+            row = [label, f"{target.level or 0:g}", interval_text(per_step._replace(half=math.nan), 2)]
+            row += [_cost(_large_count, to_target, len(runs)), _ratio(relative_computation(comparison, label, target))]
+            rows.append(list(compress([*row, _large_count(total)], shown.values())))
+    caption = f"computation of the clients in gradients of one example, {_MEAN} over seeds"
+    notes = ["A forward pass counts as a third of a gradient. The server's work and other arithmetic are not counted"]
+    methods = [label for label, runs in comparison.groups.items() if not is_reference(runs[0])]
+    if unknown := [label for label in methods if not counting_runs(comparison, label)]:
+        notes.append(f"Not recorded in all runs of: {', '.join(unknown)}")
+    return TextTable(caption, list(compress(shown, shown.values())), rows, notes)
+
+
+def _large_count(value: Interval) -> str:
+    if not value.n:
+        return NONE
+    half = "" if math.isnan(value.half) else f" ± {number_text(value.half)}"
+    return number_text(value.mean) + half
+
+
+def _ratio(estimate: Estimate | None) -> str:
+    """Return a ratio with its interval, as in ``1.92 (1.80 to 2.04)``, or a bound such as ``> 1.92``."""
+    if estimate is None:
+        return NONE
+    value, low, high = ratio_texts(*estimate[:3])
+    if estimate.bound or math.isnan(estimate.low):
+        return f"{estimate.bound} {value}".lstrip()
+    return f"{value} ({low} to {high})"
 
 
 def _backhaul_tables(comparison: Comparison) -> list[TextTable]:

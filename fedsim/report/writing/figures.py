@@ -64,7 +64,7 @@ def has_ratios(outcome: Outcome) -> bool:
 
 def main_axis(outcomes: Sequence[Outcome], options: CurveOptions) -> XAxis:
     """Return the default x axis of a study's curves. Its ``xlim`` is in seconds unless the study names an axis."""
-    axes: dict[str | None, XAxis] = {"bytes": "bytes", "rounds": "round"}
+    axes: dict[str | None, XAxis] = {"bytes": "bytes", "computation": "computation", "rounds": "round"}
     found = {axes.get(each.measure, "time") if each.measure in COSTS else _budget_axis(each) for each in outcomes}
     return found.pop() if len(found) == 1 and not options.get("xlim") else "time"
 

@@ -12,6 +12,7 @@ from typing import Any
 from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import one_line
 from fedsim.report.computed.comparison import Comparison, backhaul_of
+from fedsim.report.computed.computation import COMPUTATION_FIELDS, computation_of, has_computation, relative_computation
 from fedsim.report.computed.concurrency import WORK_FIELDS, work_of
 from fedsim.report.computed.energy import ENERGY_FIELDS, energy_of, has_energy
 from fedsim.report.computed.summaries import Summary
@@ -43,7 +44,10 @@ TEXT_COLUMNS = (
     "neighbours",
     "epsilon_caveat",
     "warnings",
+    "computation_ratio_bound",
 )
+
+_RATIO_COLUMNS = ("computation_ratio", "computation_ratio_low", "computation_ratio_high", "computation_ratio_bound")
 
 
 def as_markdown(tables: Sequence[Block], verdict: Sequence[str] = ()) -> str:
@@ -111,6 +115,7 @@ def as_csv(comparison: Comparison, for_spreadsheets: bool = True, warnings: Sequ
         for label, summary in summaries.items():
             row = _csv_row(comparison, label, target, summary)
             row |= _energy_and_backhaul_fields(comparison, label, target, energy)
+            row |= _computation_fields(comparison, label, target)
             row |= {name: all_digits(value.mean) for name, value in work[label].items() if value.n}
             if label in comparison.baselines:
                 row |= {"baseline": comparison.baselines[label], **_difference_fields(differences[label])}
@@ -150,6 +155,10 @@ def _csv_columns(
     columns += [column for name in (*energy, *backhaul) for column in (name, f"{name}_half_width")]
     if any(each.n for means in work.values() for each in means.values()):
         columns += WORK_FIELDS
+    if has_computation(comparison):
+        columns += [column for name in COMPUTATION_FIELDS for column in (name, f"{name}_half_width")]
+        if comparison.baselines:
+            columns += _RATIO_COLUMNS
     return columns
 
 
@@ -194,6 +203,16 @@ def _energy_and_backhaul_fields(
         fields |= _fields(name, of_energy[name])
     for name, value in backhaul_of(comparison, label, target).items():
         fields |= _fields(name, value)
+    return fields
+
+
+def _computation_fields(comparison: Comparison, label: str, target: Target) -> dict[str, str]:
+    fields: dict[str, str] = {}
+    if has_computation(comparison):
+        for name, value in computation_of(comparison, label, target).items():
+            fields |= _fields(name, value)
+        if (ratio := relative_computation(comparison, label, target)) is not None:
+            fields |= zip(_RATIO_COLUMNS, (*map(all_digits, ratio[:3]), ratio.bound), strict=True)
     return fields
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from fedsim.core.checks import reject_truth_value
 from fedsim.core.errors import ConfigError
-from fedsim.core.records.costs import limited_costs
+from fedsim.core.records.costs import COMPUTATION, EXAMPLE_GRADIENTS, limited_costs
 from fedsim.runs.grouping.group_list import Groups
 
 _OPTIONAL_TEXTS = ("tuned_by", "title", "name", "rank_by", "setting_label", "trials")
@@ -32,6 +32,7 @@ AFTER_BASE = "stated after the results of the base"
 
 CLAIM_COSTS = {cost.ranked.key if cost.ranked else name: cost.column for name, cost in limited_costs().items()}
 """The column of each cost by which a claim can compare."""
+CLAIM_COSTS[COMPUTATION] = EXAMPLE_GRADIENTS  # it is no limit
 
 CLAIM_MEASURES = (*CLAIM_COSTS, "late", "final")
 

@@ -24,7 +24,7 @@ from fedsim.problems.uses.trainer_copies import problem_of_job
 from fedsim.runs.loading import load
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.tasks.submodels import job_of
-from fedsim.simulation.tasks.task_flops import Counts, ModelFlops, TaskFlops
+from fedsim.simulation.tasks.task_flops import Counts, ModelFlops, TaskFlops, declared_work
 
 _REMEDY = "give those of a forward and backward pass of one example, such as compute.flops=1e8"
 
@@ -192,6 +192,6 @@ def _mean_batches(
     means, per_step = [], rule.gradients_per_step
     for client, (samples, count, processed, extra) in zip(clients.tolist(), tasks[clients].tolist(), strict=True):
         task = PlannedTask(client, samples, count, processed, per_step, extra, flops.layout, {}, has_state=True)
-        cost = flops.of_task(rule, task, job, is_usual=True)
+        cost = flops.of_task(declared_work(rule, task), task, job, is_usual=True)
         means.append(cost / flops.unit.training / max(count * per_step + extra, 1) or 1.0)
     return np.array(means)[of_client.reshape(-1)]

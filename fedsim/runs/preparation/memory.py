@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from fedsim.aggregation import expected_task_seconds
+from fedsim.aggregation.means import task_seconds
 from fedsim.aggregation.robust import RobustRule
 from fedsim.core.disk.files import shown
 from fedsim.core.errors import ConfigError, warn_once
@@ -315,7 +315,7 @@ def _slowest_of(count: int, sim: Simulation) -> float:
     """Return the expected duration of the slowest of ``count`` tasks, as a multiple of the mean duration of a task."""
     # Some rules choose their steps while they train. If a user's rule fails, the first task reports the error.
     with seeded(0), suppress(Exception):
-        seconds = np.sort(expected_task_seconds(sim, sim.strategy.jobs["train"]))
+        seconds = np.sort(task_seconds(sim, sim.strategy.jobs["train"], with_counted_passes=False))
         # If all clients train all the time, the fast ones get more tasks.
         weights = 1 / seconds if _in_flight(sim) == sim.clients else np.ones_like(seconds)
         shares = weights / weights.sum()

@@ -33,7 +33,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
 
     They are ``unused``, the settings and groups without effect; ``method``, the name of the strategy's class;
     ``reference``, which is ``pooled``, ``separate`` or None; ``known_solution``; ``hub_commit``;
-    ``initial_privacy``; ``gradients_per_step``, which is None unless it holds for all tasks; ``step_terms``;
+    ``initial_privacy``; ``gradients_per_step``, which is None unless it is declared for all tasks; ``counts_passes``
+    if the clock may charge more than that; ``step_terms``;
     ``data_use``; ``examples_sha256``; ``labels_sha256``; and for a module from Python a hash of its layers.
     """
     traits: dict[str, Any] = {"unused": _unused(sim, config), "method": type(sim.strategy).__name__, "reference": None}
@@ -41,6 +42,8 @@ def traits_of(sim: Simulation, config: Mapping[str, Any]) -> dict[str, Any]:
         traits["reference"] = "pooled" if sim.strategy.pools_examples else "separate"
     traits["known_solution"] = has_known_solution(sim.problem)
     traits["gradients_per_step"] = _gradients_per_step(sim.strategy.jobs.values())
+    if sim.tasks.preparation.task_work.further.jobs:
+        traits["counts_passes"] = True
     traits["step_terms"] = sorted(terms_of(sim.strategy.jobs.values()))
     if isinstance(sim.problem, LabelledProblem):
         traits |= _data_traits(sim.problem)

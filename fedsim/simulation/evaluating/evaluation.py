@@ -276,6 +276,8 @@ class Evaluation:
         sim = self.sim
         down, up = sim.bytes_moved()
         totals = [account.total(sim) for account in sim.accounts.by_column.values()]
+        if (computed := sim.computed()) is not None:
+            totals.insert(0, computed)
         return sim.version, sim.round, sim.now, sim.updates, sim.samples_done, up, down, *totals
 
     def add_row(self, progress: tuple[Any, ...], metrics: Mapping[str, float]) -> None:
@@ -286,7 +288,7 @@ class Evaluation:
             metrics: values by name. A new name adds a column, without values in earlier rows.
         """
         self.latest = dict(metrics)
-        for name in list(self.log.columns)[len(METRIC_COLUMNS) : len(progress)]:  # other runs leave these names free
+        for name in self.sim.accounts.by_column:  # other runs leave these names free
             if name in self.latest:
                 self.latest[f"own_{name}"] = self.latest.pop(name)
         for name in self.latest:

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.client import Work
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import LONGEST, NS
 from fedsim.core.records.log import Row
@@ -155,6 +156,12 @@ class LiveTask:
     """Number of rounds that were completed when the task started; only set in runs with attackers."""
     recorded: dict[str, float | None] | None = None
     """The values of ``fed.record`` by name; None if there are none."""
+    further_gradients: float = 0
+    """The passes that the rule has not declared, as a number of mini-batch gradients. They take time, too."""
+    declared: tuple[Work, ...] | None = None
+    """The work that the rule has declared for this task; only set if its passes are counted."""
+    computation: float = 0.0
+    """What the whole task computes, in gradients of one example with the run's model."""
 
     def view(self) -> Task:
         """Return the task in the form that strategies get."""
@@ -236,6 +243,18 @@ class LiveTask:
             max(0, min(last, self.arrives_at) - self.uploads_at - up) if self.arguments.transfer else 0,
         )
 
+    def computed(self, now: int) -> float:
+        """Return :meth:`Plans.computed` of this task alone."""
+        remaining = self.uploads_at - self.active_until(now)
+        if remaining <= 0:
+            return self.computation
+        return self.computation * max(0.0, 1 - remaining / self.training_duration)
+
+    @property
+    def training_duration(self) -> int:
+        """The planned duration of the training without pauses (ns); at least 1."""
+        return max(1, self.uploads_at - self.trains_at - self.idle[1])
+
     def transferred(self, now: int, network: Network) -> tuple[int, int]:
         """Return :meth:`Plans.transferred` of this task alone; arrays are slow for one task."""
         last = self.active_until(now)
@@ -294,12 +313,13 @@ def _arrived(network: Network, nbytes: int, duration: int, remaining: int) -> in
 
 
 class Plans:
-    """The planned transfers of open tasks in one array. Listing all tasks for each evaluation would be slow."""
+    """The plans of open tasks in arrays. Listing all tasks for each evaluation would be slow."""
 
     def __init__(self, tasks: Iterable[LiveTask] = ()) -> None:
         self.changed = {task.id: task for task in tasks}
-        """The tasks that have started, stopped or paused since the last call of :meth:`transferred`."""
-        self._table = np.zeros((8, 0), dtype=np.int64)
+        """The tasks that have started, stopped or paused since the arrays were last read."""
+        self._table = np.zeros((9, 0), dtype=np.int64)
+        self._computation = np.zeros(0)
         self._column_of: dict[int, int] = {}
         self._free: list[int] = []
 
@@ -309,21 +329,34 @@ class Plans:
         if task.id in self._column_of:
             self._free.append(self._column_of.pop(task.id))
 
-    def transferred(self, now: int, network: Network) -> NDArray[np.int64]:
-        """Return the bytes that have arrived until ``now``, down and up, ``[k, 2]``; a row for each task, or zeros."""
+    def _update(self) -> None:
         new = [task for task in self.changed if task not in self._column_of]
         if (missing := len(new) - len(self._free)) > 0:
             self._free += reversed(range(self._table.shape[1], self._table.shape[1] + missing))
             self._table = np.pad(self._table, ((0, 0), (0, missing)))
+            self._computation = np.pad(self._computation, (0, missing))
         self._column_of.update({task: self._free.pop() for task in new})
-        self._table[:, self._free] = 0
+        self._table[:, self._free] = self._computation[self._free] = 0
         while self.changed:
             _, task = self.changed.popitem()
             self._table[:, self._column_of[task.id]] = (
                 task.down_bytes, task.down_duration, task.trains_at, task.up_bytes, task.up_duration, task.uploads_at,
-                task.arrives_at, task.active_until(LONGEST),
+                task.arrives_at, task.active_until(LONGEST), task.training_duration,
             )  # fmt: skip
-        down_bytes, down_duration, trains_at, up_bytes, up_duration, uploads_at, arrives_at, end = self._table
+            self._computation[self._column_of[task.id]] = task.computation
+
+    def computed(self, now: int) -> float:
+        """Return the computation of all tasks until ``now``. It is spread evenly over the time of their training."""
+        self._update()
+        uploads_at, _, end, duration = self._table[5:]
+        remaining = uploads_at - np.minimum(end, now)
+        shares = np.clip(1 - remaining / np.maximum(duration, 1), 0, 1)
+        return math.fsum((shares * self._computation).tolist())  # the order of the columns differs after a resume
+
+    def transferred(self, now: int, network: Network) -> NDArray[np.int64]:
+        """Return the bytes that have arrived until ``now``, down and up, ``[k, 2]``; a row for each task, or zeros."""
+        self._update()
+        down_bytes, down_duration, trains_at, up_bytes, up_duration, uploads_at, arrives_at, end, _ = self._table
         last = np.minimum(end, now)
         # Elapsed times are computed from the planned end of a transfer, because a pause moves the end, not the start.
         down = network.arrived_bytes(down_bytes, down_duration - (trains_at - last), down_duration)

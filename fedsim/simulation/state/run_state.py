@@ -156,6 +156,10 @@ class RunState(Federation):
         return self.problem.network(x.cpu())
 
     @abstractmethod
+    def computed(self) -> float | None:
+        """Return the gradients of single examples that clients have computed so far; None if this is unknown."""
+
+    @abstractmethod
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes sent down and up so far. Messages between clients count as sent up."""
 

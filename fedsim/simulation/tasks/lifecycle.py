@@ -71,6 +71,7 @@ from fedsim.federation import Clients, Reply
 from fedsim.simulation.accounts.base import AccountedRun
 from fedsim.simulation.evaluating.records import recorded_numbers, with_recorded
 from fedsim.simulation.network.transfers import ServerLink
+from fedsim.simulation.state.computation import Computation
 from fedsim.simulation.state.live_tasks import (
     ARRIVED,
     CLOSED,
@@ -90,6 +91,7 @@ from fedsim.simulation.tasks.starting import Preparation, log_made_steps, plan_t
 from fedsim.simulation.tasks.submodels import HELD, Submodel, job_of
 from fedsim.strategy import Peers, Strategy, Synchronous
 from fedsim.training import TaskInput, TaskResult
+from fedsim.training.interfaces import ProblemWithTrainer
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -151,6 +153,10 @@ class Lifecycle:
         """Errors of client code by task id, while they have their causes."""
         self._closed_bytes = 0, 0
         """Bytes that all closed tasks have sent down and up."""
+        self.computation: Computation | None = Computation()
+        """None if it is unknown: for the clients of a Flower app, and in a run that has begun without counting it."""
+        if isinstance(sim.problem, ProblemWithTrainer):
+            self.computation = None
         self._plans = Plans()
         self._next_id = 0
         self._lost_in_a_row = 0
@@ -315,10 +321,13 @@ class Lifecycle:
     def _train_now(self, task: LiveTask) -> None:
         """Train a task before its start, because its duration depends on the result.
 
-        Clients may choose their number of local steps while they train (``LocalSGD.trains_at_dispatch``).
+        Clients may choose their number of local steps while they train (``LocalSGD.trains_at_dispatch``). The
+        first task of another rule may be the trial in which its passes are counted.
         """
         self._train([task])
         result = self._result(task)
+        if not self.sim.strategy.jobs[task.arguments.job].trains_at_dispatch:
+            return
         if result.measured is not None:  # the client is a Flower app, whose work is only known after it has run
             task.steps = result.steps
             task.samples, task.down_bytes, task.up_bytes, task.waited = result.measured
@@ -457,6 +466,10 @@ class Lifecycle:
         if result.steps < task.steps and result.group_size:  # a group size of 0 stands for no training
             log_made_steps(sim, task, result.steps, self._measures_times)
         sim.samples_done += task.samples
+        if self.computation is not None:
+            self.computation.of_updates += task.computation
+        if result.passes is not None:
+            self.preparation.task_work.note_passes(sim, task, result.passes)
         self._lost_in_a_row = 0
         payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result
         # If there is nothing to train, all tasks of a job share one result. It needs no check, compression or noise.
@@ -818,7 +831,9 @@ class Lifecycle:
         if task.status == ARRIVED:
             down = task.down_bytes
             up = task.up_bytes
+            computed = task.computation
         else:
+            computed = task.computed(now)
             down, up = task.transferred(now, self.sim.system.network)
             if self._has_uploaded(task, up):
                 self.sim.channel.count_upload(task.client)
@@ -826,6 +841,8 @@ class Lifecycle:
             self._untrained.pop(task.id, None)
         closed_down, closed_up = self._closed_bytes
         self._closed_bytes = closed_down + down, closed_up + up
+        if self.computation is not None:
+            self.computation.ended += computed
         row = task.row(now, outcome, (down, up), applied_version)
         if task.recorded:
             row = with_recorded(self.log, row, task.recorded)
@@ -871,13 +888,25 @@ class Lifecycle:
         """Return the bytes that all tasks have sent down and up so far, including parts of unfinished transfers."""
         down, up = self._closed_bytes
         if self._open:
-            if self.server_link.carries_tasks or self._measures_times:  # any plan may have changed
-                self._plans = Plans(self.open_tasks())
-            open_bytes = self._plans.transferred(self.sim.queue.now, self.sim.system.network)
+            open_bytes = self._present_plans().transferred(self.sim.queue.now, self.sim.system.network)
             open_down, open_up = open_bytes.sum(axis=0).tolist()
             down += open_down
             up += open_up
         return down, up
+
+    def computed(self) -> float | None:
+        """Return the gradients of single examples that clients have computed so far; None if this is unknown."""
+        if self.computation is None:
+            return None
+        total = self.computation.until(self.sim.queue.now)
+        if self._open:
+            total += self._present_plans().computed(self.sim.queue.now)
+        return round(total, 3)  # sums of thirds have rounding errors, by which the total might fall
+
+    def _present_plans(self) -> Plans:
+        if self.server_link.carries_tasks or self._measures_times:  # any plan may have changed
+            self._plans = Plans(self.open_tasks())
+        return self._plans
 
     # ---- checkpoints -----------------------------------------------------------------------------------
 
@@ -895,6 +924,8 @@ class Lifecycle:
         return {
             "outcomes": self.outcomes,
             "closed_bytes": self._closed_bytes,
+            "computation": self.computation,
+            "further_passes": self.preparation.task_work.further.snapshot(),
             "busy": list(self.of_client.values()),
             "open": list(self._open.values()),
             "started": self.preparation.started,
@@ -916,6 +947,8 @@ class Lifecycle:
         """Load a state returned by :meth:`snapshot`; ``rows`` are the first rows of ``events``, read from disk."""
         self.outcomes = snapshot["outcomes"]
         self._closed_bytes = snapshot["closed_bytes"]
+        self.computation = snapshot["computation"]
+        self.preparation.task_work.further.restore(snapshot["further_passes"])
         self.of_client = {task.client: task for task in snapshot["busy"]}
         self.is_busy = np.isin(np.arange(self.sim.clients), list(self.of_client))
         self._open = {task.id: task for task in snapshot["open"]}

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from torch import Tensor
 
-from fedsim.client import LocalSGD, PlannedTask, TensorSpec
+from fedsim.client import LocalSGD, TensorSpec
 from fedsim.client.overrides import PLANNING_METHODS, TRAINING_METHODS
 from fedsim.client.sgd import rate_of_client
 from fedsim.communication import message_bytes
@@ -30,11 +30,10 @@ from fedsim.simulation.state.run_state import ClientStates, RunState, weakly
 from fedsim.simulation.tasks.message_copies import MessageCopies
 from fedsim.simulation.tasks.rule_changes import RuleChanges
 from fedsim.simulation.tasks.submodels import Submodel
+from fedsim.simulation.tasks.task_flops import TaskFlops
+from fedsim.simulation.tasks.task_work import TaskWork
 from fedsim.strategy import Strategy
 from fedsim.training import TaskInput, TaskResult
-
-if TYPE_CHECKING:
-    from fedsim.simulation.tasks.task_flops import TaskFlops
 
 MAXIMUM_CACHED = 10_000
 """Maximum number of entries in the cache of :class:`Preparation`."""
@@ -60,7 +59,7 @@ def log_made_steps(sim: RunState, task: LiveTask, steps: int, is_timed: bool = F
 
 
 class Preparation:
-    """Sets the inputs, steps, examples and bytes of tasks that start.
+    """Sets the inputs, steps, examples, bytes and computation of tasks that start.
 
     Args:
         sim: state of the run, such as its model, channel and strategy.
@@ -78,7 +77,9 @@ class Preparation:
         """``LiveTask.work`` by job."""
         self.flops: TaskFlops | None = None
         """Gives tasks their ``timed_examples``; None unless time follows from FLOPs."""
-        self._layouts = dict.fromkeys(jobs, layout) | {job: each.layout for job, each in self.narrowings.items()}
+        narrow_layouts = {job: each.layout for job, each in self.narrowings.items()}
+        self.task_work = TaskWork(sim, client_states, narrow_layouts)
+        self._layouts = dict.fromkeys(jobs, layout) | narrow_layouts
         self.specs = {job: rule.payload_spec(self._layouts[job]) for job, rule in jobs.items()}
         """Names, shapes and dtypes of the tensors that clients upload, by job."""
         self.known_results: dict[str, TaskResult] = {}
@@ -111,8 +112,8 @@ class Preparation:
 
         Args:
             tasks: the tasks.
-            train_now: a function that trains a task and sets its steps, for rules that choose the steps while they
-                train (``trains_at_dispatch``).
+            train_now: a function that trains a task, for the trial of a rule's passes. If the rule chooses the steps
+                while it trains (``trains_at_dispatch``), it also sets these.
         """
         copies = MessageCopies()
         self.rule_changes.update(self.sim)
@@ -130,8 +131,7 @@ class Preparation:
                     train_now(task)
             if rule.sent_by_class:
                 self._leave_out_absent_classes(of_job, job, rule)
-            if self.flops is not None:
-                self._set_timed_examples(of_job, job, rule, self.flops)
+            self.task_work.start(self.sim, of_job, self.flops, train_now)
         if self._sends_messages:
             self.rule_changes.check_after_messages(self.sim)
 
@@ -144,17 +144,6 @@ class Preparation:
         for task in tasks:
             if task.arguments.transfer:
                 task.up_bytes -= absent(task.client) * row_bytes
-
-    def _set_timed_examples(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, flops: TaskFlops) -> None:
-        states, unit = self.client_states, flops.unit.training
-        layout = self._layouts[job] if job in self.narrowings else flops.layout
-        for task in tasks:
-            planned = PlannedTask(
-                task.client, self.sim.samples.item(task.client), task.steps, task.samples, task.gradients_per_step,
-                task.extra_gradients, layout, {} if task.input is None else task.input.message,
-                has_state=states.held(task.client) is not states.initial,
-            )  # fmt: skip
-            task.timed_examples = flops.of_task(rule, planned, job) / unit
 
     def _set_inputs(self, tasks: Sequence[LiveTask], job: str, rule: LocalSGD, copies: MessageCopies) -> None:
         """Set the inputs and bytes of tasks of one job."""
@@ -257,15 +246,15 @@ class Preparation:
 
 def timed_steps(task: LiveTask, system: System) -> Any:
     """Return the number of steps for which a task takes time. Each gradient counts as a step."""
-    compute, work = system.compute, task.work
+    compute, work, extra = system.compute, task.work, task.extra_gradients + task.further_gradients
     if task.timed_examples is not None:
-        gradients = task.steps * task.gradients_per_step + task.extra_gradients
+        gradients: Any = task.steps * task.gradients_per_step + extra
         return compute.mean_steps(task.client, gradients, task.timed_examples)
     if work == 1:  # whole steps stay whole numbers, which a user's model may need
         steps = compute.mean_steps(task.client, task.steps, task.samples)
-        return steps * task.gradients_per_step + task.extra_gradients
+        return steps * task.gradients_per_step + extra
     steps = compute.mean_steps(task.client, task.steps, task.samples) * work
-    return steps * task.gradients_per_step + task.extra_gradients * work
+    return steps * task.gradients_per_step + extra * work
 
 
 def plan_times(

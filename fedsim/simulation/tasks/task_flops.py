@@ -6,7 +6,7 @@ A ``FlopCounter`` counts the costs before the run. Compute models get the produc
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -81,20 +81,10 @@ class TaskFlops:
         """The operations of the run's model for one example alone."""
         return Flops(self.counts.model["gradient"].of(1, 1), self.counts.model["loss"].of(1, 1))
 
-    def of_task(self, rule: LocalSGD, task: PlannedTask, job: str | None, is_usual: bool = False) -> float:
-        """Return the FLOPs of a task of a job, or without one of the run's model. A usual task has the mean length.
-
-        Raises:
-            SimulationError: if the rule states impossible work.
-        """
+    def of_task(self, works: Sequence[Work], task: PlannedTask, job: str | None, is_usual: bool = False) -> float:
+        """Return the FLOPs of a task of a job, or without one of the run's model. A usual task has the mean length."""
         is_pooled = task.samples != self.problem.samples.item(task.client)  # centralized training has all examples
-        planned = rule.planned_work(task)
-        if not isinstance(planned, (list, tuple)) or not all(map(_is_valid, planned)):
-            raise SimulationError(
-                f"{type(rule).__name__}.planned_work() must give a list of fedsim.Work with numbers >= 0 and the kinds "
-                f"{', '.join(KINDS)}, got {planned}"
-            )
-        return sum(self._of_work(each, job, task.client, is_usual or is_pooled) for each in planned)
+        return sum(self._of_work(each, job, task.client, is_usual or is_pooled) for each in works)
 
     def of_loss(self, client: int) -> float:
         """Return the FLOPs of the loss of all examples of a client."""
@@ -111,5 +101,23 @@ class TaskFlops:
         return self.weights.item(client, 0) * flops + self.weights.item(client, 1) * self.outputs.of(*passes)
 
 
+def declared_work(rule: LocalSGD, task: PlannedTask) -> Sequence[Work]:
+    """Return :meth:`fedsim.LocalSGD.planned_work`.
+
+    Raises:
+        SimulationError: if the rule states impossible work.
+    """
+    planned = rule.planned_work(task)
+    if not isinstance(planned, (list, tuple)) or not all(map(_is_valid, planned)):
+        raise SimulationError(
+            f"{type(rule).__name__}.planned_work() must give a list of fedsim.Work with numbers >= 0 and the kinds "
+            f"{', '.join(KINDS)}, got {planned}"
+        )
+    return planned
+
+
 def _is_valid(work: object) -> bool:
-    return isinstance(work, Work) and work.kind in KINDS and all(0 <= each < math.inf for each in work[1:])
+    if not isinstance(work, Work):
+        return False
+    kind, batches, examples, flops = work
+    return kind in KINDS and 0 <= batches < math.inf and 0 <= examples < math.inf and 0 <= flops < math.inf

@@ -55,6 +55,10 @@ class LaneContext(StackContext):
         self.running = len(self.clients)
 
     @override
+    def rows_in(self, batch: list[Integers]) -> int:
+        return len(batch)
+
+    @override
     def _positions_in(self, batch: list[Integers], row: int) -> Integers:
         return batch[row] if row < len(batch) else np.empty(0, dtype=np.int64)
 
