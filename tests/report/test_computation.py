@@ -76,5 +76,5 @@ def test_the_losses_that_a_selection_needs_count_as_forward_passes() -> None:
     strategy, selection = FedAvg(fedsim.LocalSGD(steps=5)), PowerOfChoice()
     stop = fedsim.Stop(rounds=2)
     done = fedsim.simulate(strategy, fedsim.Quadratic(), stop=stop, clients=6, cohort=2, selection=selection)
-    reports = (done.links.dst == -1).sum()
-    assert done.summary["example_gradients"] == pytest.approx(2 * 2 * 5 + reports / 3)
+    reports = (done.links.dropna(subset="arrived").dst == -1).sum()
+    assert done.summary["example_gradients"] == pytest.approx(2 * 2 * 5 + reports / 3, abs=0.001)

@@ -438,7 +438,7 @@ def test_unfinished_runs_and_runs_without_evaluations_are_shown_and_in_no_mean(
     assert float(rows["eval_every=auto"]["final"]) == pytest.approx(np.mean(finals), rel=1e-12)
 
     assert main(["report", str(never.path), "--format", "markdown"]) == 0
-    (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| fedavg")]
+    line, _ = [line for line in capsys.readouterr().out.splitlines() if line.startswith("| fedavg")]  # and computation
     assert [cell.strip() for cell in line.split("|")][3:6] == ["100", "100", "200"]  # rounds, server steps, updates
     assert f"{never.summary['outcomes']['applied']} applied" in line
 

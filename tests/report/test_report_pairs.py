@@ -261,8 +261,8 @@ def test_page_holds_everything_itself(tmp_path: Path) -> None:
         base64.b64decode(source.removeprefix("data:image/png;base64,"), validate=True) for source in page.sources
     ]
     assert all(picture.startswith(b"\x89PNG") for picture in pictures)
-    # Overview with rounds, updates, staleness, timeline, participation: there are no classes, peers or examples apart.
-    assert len(pictures) == 5
+    # Overview with rounds, updates, computation, staleness, timeline, participation. The others need classes or peers.
+    assert len(pictures) == 6
     for wanted in ("local.lr", "0.1", "0.2", str(folder / "0.2-1"), "difference from the baseline, paired by seed"):
         assert any(wanted in word for word in page.words), wanted
     assert "Warnings" not in page.words

@@ -65,7 +65,7 @@ def test_a_result_does_not_hold_the_data_of_its_run(alive: Alive) -> None:
 def test_an_observer_can_keep_the_simulation_and_read_it_later(alive: Alive) -> None:
     kept: list[Simulation] = []
     run = fedsim.simulate(FedAvg(), fedsim.Quadratic(), observer=kept.append, **SMALL)
-    assert kept[0].evaluation.progress()[-2:] == (run.summary["up_bytes"], run.summary["down_bytes"])
+    assert kept[0].evaluation.progress()[5:7] == (run.summary["up_bytes"], run.summary["down_bytes"])
     assert "simulation" in alive()
     kept.clear()
     assert alive() == set()
@@ -77,7 +77,7 @@ def test_an_observer_can_keep_a_part_and_read_it_later(part: str, alive: Alive) 
     run = fedsim.simulate(
         FedAvg(), fedsim.Quadratic(), observer=lambda sim: kept.append(attrgetter(part)(sim)), **SMALL
     )
-    assert kept[0].sim.evaluation.progress()[-2:] == (run.summary["up_bytes"], run.summary["down_bytes"])
+    assert kept[0].sim.evaluation.progress()[5:7] == (run.summary["up_bytes"], run.summary["down_bytes"])
     kept = [kept[0].sim.tasks]  # taken after the run
     assert kept[0].bytes_moved() == (run.summary["down_bytes"], run.summary["up_bytes"])
     kept.clear()

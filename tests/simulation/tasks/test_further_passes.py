@@ -15,12 +15,14 @@ import pytest
 import torch
 from support import TESTS, StopAfter, StoppedError, hashes
 from support.every_strategy import SMALLEST, run
+from support.grids import deployed, grid_of
 from support.second_device import pool_on_device, second_device
 from torch import nn
 from torch.nn.functional import cosine_similarity, mse_loss
 
 import fedsim
 from fedsim import local_rules
+from fedsim.calibration.measured import gradients_per_step
 from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.configuration.choices import choices
 from fedsim.core.randomness import torch_seeded
@@ -405,3 +407,12 @@ def test_the_copy_of_a_method_takes_the_time_of_the_original(name: str, tmp_path
     exec(inspect.getsource(import_module(module)), vars(sys.modules["copied"]))
     copied = run(name, *settings, f"strategy._target_=copied.{kind}", out=tmp_path / "copy")
     assert copied.events.train_seconds.tolist() == original.events.train_seconds.tolist()
+
+
+def test_a_deployment_gets_the_passes_from_its_nodes(tmp_path: Path) -> None:
+    speeds = (0.25, 0.625, 1.125)
+    settings = ["strategy=moon", "data=digits", "partition=iid", "model.hidden=[8]", "local.steps=3", "rounds=2"]
+    done = deployed(grid_of(tmp_path, *settings, "cohort=3", speeds=speeds))
+    examples = done.events.query("outcome == 'applied'").samples.sum()
+    assert done.summary["example_gradients"] == pytest.approx(5 / 3 * examples)
+    assert gradients_per_step(done) == pytest.approx(5 / 3)  # by which a calibration divides the measured times
