@@ -79,9 +79,11 @@ class TunedValues(NamedTuple):
                 needs = [f"set {key} to one of {list(values)}" for key, values in self.vary.items()]
                 if self.scenarios:
                     needs.append(f"use only its scenarios ({', '.join(self.scenarios)})")
+                case = case or "these settings"
                 raise ConfigError(
-                    f"base: has not tuned {', '.join(missing)} of {method.label} for {case or 'these settings'}; "
-                    f"{' and '.join(needs)}, or give the method a value or a grid"
+                    f"base: has not tuned {', '.join(missing)} of {method.label} for {case}; "
+                    f"{' and '.join(needs)}, or give the method a value or a grid. To tune only {case}, add it to the "
+                    "study that has written the base, and run that again in its folder, which keeps the other runs"
                 )
 
 
