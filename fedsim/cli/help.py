@@ -56,6 +56,7 @@ flags
   --allow-changes       keep a sweep's runs although code, values in your modules or versions have changed
   --redo                move such runs to .outdated, and train them again
   --dry-run             say which runs a sweep would make, and change nothing
+  --estimate            say how much time, memory and disk space a run or a sweep would need, and change nothing
   --cfg job             print the composed configuration and stop, always as with --resolve; --package KEY for a part
   --config-dir DIR      a further folder of choices, laid out like conf
   -sc install=bash      print the tab completion script: eval "$(fedsim -sc install=bash)"

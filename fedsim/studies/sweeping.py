@@ -11,13 +11,13 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.messages.shell import quoted
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
+from fedsim.runs.estimates.forecast import Forecast
 from fedsim.runs.monitoring.progress import in_notebook
 from fedsim.runs.provenance.code.module_values import called_by_script
 from fedsim.runs.provenance.code.stale_modules import one_version
 from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.definition.values import plain, value_text
-from fedsim.sweeps.checking.forecast import Forecast
 from fedsim.sweeps.command import dry_sweep, run_sweep
 from fedsim.sweeps.forking.processes import without_main_script
 from fedsim.tables import RunList
@@ -25,6 +25,8 @@ from fedsim.tables import RunList
 
 @overload
 def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[True], **more: Any) -> Forecast: ...
+@overload
+def sweep(*settings: str | Mapping[str, Any], estimate: Literal[True], **more: Any) -> Forecast: ...
 @overload
 def sweep(*settings: str | Mapping[str, Any], dry_run: Literal[False] = False, **more: Any) -> RunList: ...
 @one_version()
@@ -36,6 +38,7 @@ def sweep(
     allow_changes: bool = False,
     redo: bool = False,
     dry_run: bool = False,
+    estimate: bool = False,
     **more: Any,
 ) -> RunList | Forecast:
     """Run all combinations of some settings in parallel processes, and return the complete runs, with their tables.
@@ -53,6 +56,8 @@ def sweep(
             of fedsim. Also continue stopped runs although versions of libraries have changed.
         redo: set aside the runs of another program or of other data, and make them again.
         dry_run: check the settings, print which runs would be made and why, and return this. Nothing is changed.
+        estimate: a dry run that also makes short pilots, and prints what the runs would cost. The result has their
+            time as ``seconds``.
         more: further settings, such as ``strategy=["fedavg", "fedbuff"]`` or ``out="runs/mine"``.
 
     Raises:
@@ -69,8 +74,8 @@ def sweep(
             words += [each] if isinstance(each, str) else [_word(key, value) for key, value in each.items()]
         verbose = not in_notebook()  # there, a line for each run would push the progress bar out of view
         jobs = check_optional_int("jobs", jobs, minimum=1)
-        if check_bool("dry_run", dry_run):
-            return dry_sweep(words, jobs, allow_changes, redo)
+        if check_bool("dry_run", dry_run) | check_bool("estimate", estimate):
+            return dry_sweep(words, jobs, allow_changes, redo, estimate)
         folder, outcomes, *_ = run_sweep(words, jobs, allow_changes, verbose, redo)
     if not outcomes:
         return RunList(load_all([folder]))

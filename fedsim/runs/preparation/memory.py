@@ -81,6 +81,23 @@ def estimated_bytes(sim: Simulation) -> float:
     return sum(each.bytes for each in _needs(sim, _kept(sim, None)))
 
 
+class Space(NamedTuple):
+    """What a run will probably need, in bytes."""
+
+    memory: float
+    state: float
+    """One checkpoint."""
+    checkpoints: float
+    """The disk space for all checkpoints and the reserve."""
+
+
+def planned_space(sim: Simulation, client_gigabytes: float | None) -> Space:
+    """Return the peaks of a run that has not begun, given the setting of this name."""
+    kept = _kept(sim, None if client_gigabytes is None else 1e9 * client_gigabytes)
+    memory = sum(each.bytes for each in _needs(sim, kept)) + PROGRAM_BYTES + _data_bytes(sim)
+    return Space(memory, _checkpoint_bytes(sim, kept), _disk_bytes(sim, kept))
+
+
 def server_bytes(sim: Simulation) -> float:
     """Return the memory that the server of a run will probably need on a GPU, without the clients' state."""
     strategy, kept = sim.strategy, _kept(sim, None)
@@ -154,11 +171,17 @@ def _disk_bytes(sim: Simulation, kept: Kept) -> float:
     """Return the most disk space that the checkpoints and the reserve of a run will probably take."""
     if sim.strategy.no_checkpoint_reason is not None:
         return 0
-    of_clients = _of_clients(sim, kept._replace(budget=math.inf)).bytes
-    updates = _updates(sim).bytes / _update_copies(sim)
-    size = of_clients + updates + _versions(sim).bytes + SERVER_VECTORS * _vector_bytes(sim)
+    size, of_clients = _checkpoint_bytes(sim, kept), _of_clients(sim, kept._replace(budget=math.inf)).bytes
     beyond_budget = of_clients - _of_clients(sim, kept).bytes  # files that are newer than both checkpoints
     return CHECKPOINTS_ON_DISK * size + beyond_budget + min(2 * size, LARGEST_RESERVE)
+
+
+def _checkpoint_bytes(sim: Simulation, kept: Kept) -> float:
+    if sim.strategy.no_checkpoint_reason is not None:
+        return 0
+    of_clients = _of_clients(sim, kept._replace(budget=math.inf)).bytes
+    updates = _updates(sim).bytes / _update_copies(sim)
+    return of_clients + updates + _versions(sim).bytes + SERVER_VECTORS * _vector_bytes(sim)
 
 
 def _data_bytes(sim: Simulation) -> int:

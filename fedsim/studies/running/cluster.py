@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import ClassVar
 
 from fedsim.core.errors import ConfigError, PoolLostError
 from fedsim.problems.examples.data_use import opening_lines
@@ -37,6 +38,7 @@ class ClusterLaunch:
     jobs: int | None
     verbose: bool = True
     allow_changes: bool = False
+    runs_here: ClassVar[bool] = False
     _joined: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
     """Has the address once it has worked. A later failure is then no mistake of the user."""
 

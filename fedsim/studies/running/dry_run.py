@@ -8,11 +8,13 @@ maximum number of further runs, which depend on the tuning.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from fedsim.configuration.assemble import Assembly
 from fedsim.runs import print_warning
+from fedsim.runs.estimates.forecast import CONTINUE, REUSE, START, Forecast, Intent
 from fedsim.runs.grouping.study_plan import StudyPlan
 from fedsim.runs.listing.best_so_far import best_so_far, legend
 from fedsim.runs.listing.plan_table import plan_table, undecided_runs
@@ -23,27 +25,26 @@ from fedsim.studies.planning.plan import Plan, PlannedRun
 from fedsim.studies.reuse.longer import Shorter, not_continued, shorter_runs
 from fedsim.studies.reuse.run_cache import DryCache, not_copied, trial_key
 from fedsim.studies.running.cluster import ClusterLaunch
+from fedsim.studies.running.remaining import RemainingRuns
 from fedsim.studies.running.stage_runs import Launcher, StageRuns
 from fedsim.studies.running.stages import Stages
 from fedsim.sweeps.checking.checks import print_alike_once
-from fedsim.sweeps.checking.forecast import (
-    CONTINUE,
-    REUSE,
-    START,
-    Forecast,
-    Intent,
-    after_edits,
-    intent_of,
-    unused_folder,
-)
+from fedsim.sweeps.checking.intents import after_edits, intent_of, unused_folder
 from fedsim.sweeps.one_run.folder_program import FolderProgram
 from fedsim.sweeps.one_run.members import MemberRunner
 
 
+class DryStudy(NamedTuple):
+    """What a study would do, and the runs that it would make."""
+
+    forecast: Forecast
+    remaining: RemainingRuns
+
+
 def dry_study(
     plan: Plan, given_folder: Path | None, launch: Launcher, allow_changes: bool, redo: bool, bases: Sequence[Path]
-) -> Forecast:
-    """Print and return what a study would do.
+) -> DryStudy:
+    """Return what a study would do.
 
     Raises:
         ConfigError: if the study would refuse to continue one of its runs.
@@ -62,7 +63,11 @@ def dry_study(
             print_warning(line)
     pruned = {folder / run for each in foreseen.methods for run in each.pruned}
     runner = MemberRunner(allow_changes or isinstance(launch, ClusterLaunch))
-    found = dict(each for stage in (begun.tuning, begun.final) for each in _intents(stage, runner, cache, pruned))
+    found, sources = dict[Path, Intent](), dict[Path, Path]()
+    for stage in (begun.tuning, begun.final):
+        shorter = shorter_runs(stage.placed(), stage.folder, cache)
+        found.update(_intents(stage, runner, cache, pruned, shorter))
+        sources |= {path: each.run.path for path, each in shorter.items() if each.run.path}
     intents = {name: found[folder / name] for name in foreseen.runs}
     if plan.rerun or any(each.action != REUSE for each in intents.values()):
         cache.check_before_training()
@@ -77,16 +82,17 @@ def dry_study(
     uncertain = _may_be_stored(foreseen, begun.tuning, cache.spare_runs(found, plan.study.seeds))
     table = [plan_table(foreseen, statuses, best, uncertain), *legend(foreseen, statuses, best)]
     forecast = Forecast(given_folder, intents, undecided_runs(foreseen, uncertain), "\n".join(table))
-    forecast.print()
-    return forecast
+    placed = begun.tuning.placed() | begun.final.placed()
+    runs = {name: placed[folder / name] for name in intents}
+    stored = {name: sources.get(folder / name) or cache.location(folder / name) or folder / name for name in intents}
+    return DryStudy(forecast, RemainingRuns(plan, foreseen, runs, intents, stored, any(uncertain.values())))
 
 
 def _intents(
-    stage: StageRuns, runner: MemberRunner, cache: DryCache, pruned: Collection[Path]
+    stage: StageRuns, runner: MemberRunner, cache: DryCache, pruned: Collection[Path], shorter: Mapping[Path, Shorter]
 ) -> Iterator[tuple[Path, Intent]]:
     """Yield the intent for each run of a stage, by the checks of its launcher."""
-    runs = stage.placed()
-    doubts, shorter = list[str](), shorter_runs(runs, stage.folder, cache)
+    runs, doubts = stage.placed(), list[str]()
     copied = {path for path, obstacle in cache.of_base.items() if not obstacle}
     statuses = statuses_of(filter(None, map(cache.location, runs.keys() - copied)))
     for path, run in runs.items():

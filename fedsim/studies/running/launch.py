@@ -55,6 +55,7 @@ class Launch:
             self._config = compose(overrides, RunMode.MULTIRUN)
         if jobs is not None:
             self._config.hydra.launcher.processes = jobs
+        self.jobs: int | None = self._config.hydra.launcher.get("processes")
         self.runs_here = runs_here(self._config)
         self.plan: Plan | None = None
         """A plan with the same ``overrides``. The launcher does not repeat what it has composed and checked."""
@@ -75,7 +76,7 @@ class Launch:
         runner = MemberRunner(self._allow_changes, verbose=self._verbose, pause=pause)
         runner.keeping_states = keeping_states(runs, folder)
         checks = RunChecks()
-        runner.final_runs = self.final_runs if folder.name == TUNING and pause is None else 0
+        runner.final_runs = self.final_runs if folder.name == TUNING else 0
         doubts: list[str] = []
         if plugin_choice(config, "launcher") != "fedsim":  # fedsim's launcher does the same
             for each in runs:

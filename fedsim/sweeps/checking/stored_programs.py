@@ -8,10 +8,11 @@ from pathlib import Path
 from fedsim.runs.provenance.code.module_values import script_values
 from fedsim.runs.provenance.ingredients import Difference
 from fedsim.sweeps.checking.assignments import check_assignments
+from fedsim.sweeps.checking.rejections import Rejections
 from fedsim.sweeps.one_run.folder_program import FolderProgram, Wanted, shared_changes
-from fedsim.sweeps.one_run.inputs import Inputs
+from fedsim.sweeps.one_run.inputs import Inputs, Planned
 from fedsim.sweeps.one_run.outdated import Redo, is_written, readable_runs
-from fedsim.sweeps.one_run.shared_settings import naming_the_method
+from fedsim.sweeps.one_run.shared_settings import method_names, naming_the_method
 
 
 def check_programs(
@@ -26,10 +27,8 @@ def check_programs(
     stored = readable_runs(sorted(program.folder.glob("[!.]*"))) if program.folder else {}
     if not (stored or script_values()):
         return
-    all_overrides, present, changes, trains = [run.overrides for _, run in runs], {}, {}, False
-    for path, run in runs:
-        with naming_the_method(run.overrides, all_overrides):
-            planned = inputs.planned(run.config, run.choices)
+    present, changes, trains = {}, {}, False
+    for (path, run), planned in zip(runs, _planned([run for _, run in runs], inputs), strict=True):
         present[id(planned.identity)] = planned
         earlier = stored.pop(path, None) if path else None
         if earlier is None or run.config["overwrite"]:
@@ -45,3 +44,14 @@ def check_programs(
     outdated = program.settle(changes, [run for _, run in runs], trains, can_redo=not is_search)
     if redo:
         redo.outdated |= {run.path: names for run, names in outdated.items() if run.path and not is_written(run.path)}
+
+
+def _planned(runs: Sequence[Wanted], inputs: Inputs) -> list[Planned]:
+    """Return what each run would be made of, or raise one error for all methods whose parts cannot be built."""
+    all_overrides, rejections, planned = [run.overrides for run in runs], Rejections(), []
+    for run, method in zip(runs, method_names(all_overrides), strict=True):
+        if method not in rejections:
+            with rejections.of(method, naming_the_method(run.overrides, all_overrides)):
+                planned.append(inputs.planned(run.config, run.choices))
+    rejections.raise_all()
+    return planned

@@ -1,6 +1,6 @@
 """The process in which fedsim's launcher executes a run, or several one after the other.
 
-It sends tuples to the launcher: ``("progress", share, status)``, ``("stdout", line)``, ``("stderr", line)``,
+It sends tuples to the launcher: ``("progress", share, status, pace)``, ``("stdout", line)``, ``("stderr", line)``,
 ``("warning", text, topic)``, ``("python warning", text, lines)``, ``("failure", failure)``, ``("imports", modules of
 libraries, own packages)``, and ``("idle",)`` when its run has ended and it can receive the next :class:`Job`.
 """
@@ -36,6 +36,7 @@ from fedsim.core.messages.repeats import (
 from fedsim.core.process.gpus import showing_gpus
 from fedsim.core.process.resources import reset_peak_memory
 from fedsim.core.process.threads import limit_threads
+from fedsim.runs.monitoring.pace import Pace
 from fedsim.runs.monitoring.progress import completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.trust import foreign_code
@@ -188,17 +189,19 @@ def _run(job: Job, pipe: Connection) -> int:
     runner, next_message = job.runner, 0.0
     imports = None if job.shares_process else SeenImports()
     own: set[str] | None = None
+    pace, budget_share = Pace(), runner.pause.share if runner.pause else 1.0
 
     def send_progress(sim: Simulation) -> None:
         nonlocal next_message, own
         if imports and own is None:
             own = own_packages(sim)
-        if time.monotonic() >= next_message:
+        had_pace = pace.seconds is not None
+        if pace.is_due(sim):
+            pace.add(sim, completed_share(sim) / budget_share)
+        # The next instant may come only after the training of a whole round.
+        if time.monotonic() >= next_message or (pace.seconds is not None and not had_pace):
             next_message = time.monotonic() + MESSAGE_SECONDS
-            share = completed_share(sim)
-            if runner.pause:
-                share = min(1.0, share / runner.pause.share)
-            send(pipe, "progress", share, status_line(sim))
+            send(pipe, "progress", min(1.0, completed_share(sim) / budget_share), status_line(sim), pace.seconds)
 
     def run(config: DictConfig | None = None) -> int:
         try:

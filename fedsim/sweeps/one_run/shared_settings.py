@@ -137,6 +137,14 @@ def naming_the_method(member: Member, members: Sequence[Member]) -> Iterator[Non
         raise ConfigError(f"{error} (in the run with {who})") from error.__cause__
 
 
+def method_names(members: Sequence[Member]) -> list[str]:
+    """Return for each run the choices by which it differs from the others."""
+    chosen = [tuple(each for each in run if key_of(each) in GROUPS) for run in members]
+    distinct = list(set(chosen))
+    names = {each: _choices(each, distinct) for each in distinct}
+    return [names[each] for each in chosen]
+
+
 def _choices(run: Member, runs: Sequence[Member], about: str = "") -> str:
     """Return the choices of a run that not all runs have, such as ``strategy=fedau``, except ``about``."""
     choices = [each for each in run if key_of(each) in GROUPS and each != about]

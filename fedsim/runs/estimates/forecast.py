@@ -1,18 +1,16 @@
-"""The result of ``--dry-run``: what a sweep or a study would do with each of its runs, and why."""
+"""The result of ``--dry-run`` and ``--estimate``: what a command would do with each run, why, and at what cost."""
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from fedsim.core.errors import one_line
+from fedsim.runs.estimates.totals import Estimate
 from fedsim.runs.listing.plan_table import bounds, print_text, wrapped
-from fedsim.runs.pause_marks import PAUSED, PRUNED
-from fedsim.runs.status import DONE, FAILED, STOPPED, WAITING
-from fedsim.sweeps.one_run.members import Action
+from fedsim.runs.status import WAITING
 
 __all__ = ["Forecast", "Intent"]
 
@@ -36,46 +34,33 @@ class Intent(NamedTuple):
     status: str = WAITING
 
 
-def intent_of(action: Action, status: str, overwrite: bool) -> Intent:
-    """Return the intent for a stored run, given the result of :func:`~fedsim.sweeps.one_run.members.next_action`."""
-    shown = WAITING if status in (DONE, PAUSED, PRUNED) else status
-    if action is Action.SKIP:
-        return Intent(REUSE, "complete", DONE)
-    if action is Action.WAIT:
-        return Intent(LEAVE, "for another processor" if status == STOPPED else "running in another job", shown)
-    if action is Action.RESUME:
-        reasons = {DONE: "larger budget", PRUNED: PAUSED}
-        return Intent(CONTINUE, reasons.get(status, status), shown)
-    if status == WAITING:
-        return Intent(START)
-    if overwrite:
-        return Intent(REPEAT, "overwrite=true")
-    return Intent(REPEAT, status if status == FAILED else f"{status}, and cannot be resumed", shown)
-
-
-def after_edits(names: Sequence[str]) -> Intent:
-    """Return the intent for a run whose inputs have changed."""
-    return Intent(REPEAT, f"another version of {', '.join(names)}")
-
-
 @dataclass(frozen=True, repr=False)
 class Forecast:
     """What :func:`fedsim.compare` and :func:`fedsim.sweep` print and return with ``dry_run=True``.
+
+    With ``estimate=True``, these and :func:`fedsim.simulate` also give it the costs.
 
     Attributes:
         path: the folder; None for a new one.
         runs: the intent for each run that is known already, by its path within the folder.
         undecided: the least and the most further runs to make, whose values a tuning or a search has to choose.
-        table: that of ``fedsim list``.
+        table: that of ``fedsim list``; empty for a single run.
+        estimate: the costs for each method and in all; None without ``estimate=True``.
     """
 
     path: Path | None
     runs: Mapping[str, Intent]
     undecided: tuple[int, int]
     table: str
+    estimate: Estimate | None = None
+
+    @property
+    def seconds(self) -> float | None:
+        """The estimated time of the runs that remain, on this machine; None without ``estimate=True``."""
+        return None if self.estimate is None else self.estimate.total.seconds
 
     def __str__(self) -> str:
-        lines = [*wrapped(f"{self.path or 'a new folder'}: dry run, nothing was changed"), self.table]
+        lines = [*wrapped(f"{self.path or 'a new folder'}: dry run, nothing was changed"), *self.table.splitlines()]
         alike: dict[tuple[str, str], list[str]] = {}
         for name, each in sorted(self.runs.items(), key=lambda item: ACTIONS.index(item[1].action)):
             alike.setdefault((each.action, each.reason), []).append(name)
@@ -87,16 +72,13 @@ class Forecast:
                     lines.append(f"  and {len(names) - MOST_NAMED} more")
         if any(self.undecided):
             lines.append(f"would start {bounds(*self.undecided)}: their settings depend on earlier runs")
+        if self.estimate is not None:
+            lines += ["", str(self.estimate)]
         return "\n".join(lines)
 
     def __repr__(self) -> str:
         return f"<Forecast of {len(self.runs)} known runs>"
 
     def print(self) -> None:
-        """Print the table and the reasons."""
+        """Print the table, the reasons and the estimate."""
         print_text(str(self))
-
-
-def unused_folder() -> Path:
-    """Return a path that stands for a new folder. It is never created."""
-    return Path("runs", f"new_{secrets.token_hex(8)}")
