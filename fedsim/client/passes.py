@@ -112,7 +112,7 @@ class PassCounter:
         self._add(_OVER_ALL, kind, count, None)
 
     def _add(self, place: int, kind: str, count: ArrayLike, rows: int | None) -> None:
-        self._counts[place, _KINDS[kind], :rows] += count
+        self._counts[place, _KINDS[kind], :rows] += np.asarray(count)
         if not self._has_own_loss or kind == "input_gradient":  # which is that of the problem's loss
             return
         calls = np.ravel(count)[0]

@@ -101,7 +101,7 @@ class StackContext(Context):
         """Train the stack by a rule, and return what the clients upload."""
         if self.counter is None:
             return rule.run(self)
-        return rule.run(cast(Context, CountingContext(self, self.counter)))
+        return rule.run(cast(Context, CountingContext(self, self.counter, self.rows_in)))
 
     def passes_of(self, row: int) -> Passes | None:
         """Return the passes of a task after the rule has run; None if they were not counted."""

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -13,9 +13,6 @@ from torch import Tensor
 from fedsim.client import Context, Correction, StepTerms
 from fedsim.client.context import ExampleChange
 from fedsim.client.passes import PassCounter
-
-if TYPE_CHECKING:
-    from fedsim.training.contexts import StackContext
 
 Declare = Callable[[], Correction | None]
 
@@ -28,11 +25,14 @@ class CountingContext:
     steps, from stacks and alone. The methods are those of :class:`fedsim.Context`.
     """
 
-    __slots__ = "_counted", "_counter"
-    _counted: StackContext
+    __slots__ = "_counted", "_counter", "_rows_in"
+    _counted: Context
     _counter: PassCounter
+    _rows_in: Callable[[Any], int]
+    """Returns how many clients have examples in a mini-batch."""
 
-    def __init__(self, context: StackContext, counter: PassCounter) -> None:
+    def __init__(self, context: Context, counter: PassCounter, rows_in: Callable[[Any], int]) -> None:
+        object.__setattr__(self, "_rows_in", rows_in)
         object.__setattr__(self, "_counted", context)
         object.__setattr__(self, "_counter", counter)
 
@@ -46,7 +46,7 @@ class CountingContext:
         if batch is None:
             self._counter.add_over_all(kind, count)
         else:
-            self._counter.add_in_steps(kind, count, self._counted.rows_in(batch))
+            self._counter.add_in_steps(kind, count, self._rows_in(batch))
 
     def grad(self, x: Tensor, batch: Any = None) -> Tensor:
         gradient = self._counted.grad(x, batch)

@@ -88,7 +88,8 @@ def assert_same_results(run: fedsim.Run, expected: fedsim.Run) -> None:
     torch.testing.assert_close(run.model, expected.model, rtol=1e-4, atol=1e-5)
     columns = ["client", "outcome"]
     assert run.events[columns].equals(expected.events[columns])
-    assert run.totals == pytest.approx(expected.totals)
+    # Earlier releases have not counted the computation.
+    assert {name: run.totals[name] for name in expected.totals} == pytest.approx(expected.totals)
     assert run.metrics["round"].tolist() == expected.metrics["round"].tolist()
 
 

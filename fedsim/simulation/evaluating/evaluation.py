@@ -26,6 +26,7 @@ from fedsim.core.event_queue import to_ns
 from fedsim.core.messages.repeats import DIVERGENCE
 from fedsim.core.randomness import needs_seeding, seeded
 from fedsim.core.records import explosion
+from fedsim.core.records.costs import EXAMPLE_GRADIENTS
 from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL, Log
 from fedsim.core.tensors.numbers import one_number
 from fedsim.core.vectors import ALIGNED, column_blocks, same_bits
@@ -51,6 +52,7 @@ from fedsim.simulation.evaluating.personal_measure import (
     train_set_summary,
     with_personal_measure,
 )
+from fedsim.simulation.state.computation import counts_computation
 from fedsim.simulation.state.run_state import RunState, logger, weakly
 from fedsim.strategy import Asynchronous, Peers, Reference, Strategy
 
@@ -98,6 +100,8 @@ class Evaluation:
         """Whether new models are also evaluated before their round has ended."""
         self.log = Log(METRIC_COLUMNS)
         """The table ``metrics``."""
+        if not counts_computation(sim.problem):
+            del self.log.columns[EXAMPLE_GRADIENTS]
         self.latest: dict[str, float] = {}
         """Metrics of the newest evaluation."""
         self.best = BestModel(validation_metric(sim.problem))

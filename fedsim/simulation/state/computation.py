@@ -6,6 +6,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from fedsim.client.work import LOSSES_IN_GRADIENT, Work
+from fedsim.problems import Problem
+from fedsim.training.interfaces import ProblemWithTrainer
+
+
+def counts_computation(problem: Problem) -> bool:
+    """Return False for a problem whose own code trains the clients, such as a Flower app."""
+    return not isinstance(problem, ProblemWithTrainer)
 
 
 def example_gradients(works: Iterable[Work]) -> float:

@@ -71,7 +71,7 @@ from fedsim.federation import Clients, Reply
 from fedsim.simulation.accounts.base import AccountedRun
 from fedsim.simulation.evaluating.records import recorded_numbers, with_recorded
 from fedsim.simulation.network.transfers import ServerLink
-from fedsim.simulation.state.computation import Computation
+from fedsim.simulation.state.computation import Computation, counts_computation
 from fedsim.simulation.state.live_tasks import (
     ARRIVED,
     CLOSED,
@@ -91,7 +91,6 @@ from fedsim.simulation.tasks.starting import Preparation, log_made_steps, plan_t
 from fedsim.simulation.tasks.submodels import HELD, Submodel, job_of
 from fedsim.strategy import Peers, Strategy, Synchronous
 from fedsim.training import TaskInput, TaskResult
-from fedsim.training.interfaces import ProblemWithTrainer
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -155,7 +154,7 @@ class Lifecycle:
         """Bytes that all closed tasks have sent down and up."""
         self.computation: Computation | None = Computation()
         """None if it is unknown: for the clients of a Flower app, and in a run that has begun without counting it."""
-        if isinstance(sim.problem, ProblemWithTrainer):
+        if not counts_computation(sim.problem):
             self.computation = None
         self._plans = Plans()
         self._next_id = 0

@@ -411,7 +411,7 @@ def test_the_copy_of_a_method_takes_the_time_of_the_original(name: str, tmp_path
 
 def test_a_deployment_gets_the_passes_from_its_nodes(tmp_path: Path) -> None:
     speeds = (0.25, 0.625, 1.125)
-    settings = ["strategy=moon", "data=digits", "partition=iid", "model.hidden=[8]", "local.steps=3", "rounds=2"]
+    settings = ["strategy=moon", "problem=classification", "data=digits", "partition=iid", "local.steps=3", "rounds=2"]
     done = deployed(grid_of(tmp_path, *settings, "cohort=3", speeds=speeds))
     examples = done.events.query("outcome == 'applied'").samples.sum()
     assert done.summary["example_gradients"] == pytest.approx(5 / 3 * examples)
