@@ -67,7 +67,8 @@ def measure(name: str, scale: float, jobs: int | None) -> str:
         fedsim.compare(study, out=out, jobs=jobs)
         real, load_after = time.monotonic() - estimated, os.getloadavg()[0]
         runs = [fedsim.load(each.parent) for each in out.glob("*/*/manifest.json")]
-        steps = sum(run.events["steps"].sum() for run in runs)
+        # The tasks that have started at the end of a run are never trained.
+        steps = sum(run.events.dropna(subset="arrived")["steps"].sum() for run in runs)
         disk = sum(each.stat().st_size for each in out.rglob("*") if each.is_file())
     assert estimate is not None
     total = estimate.total

@@ -34,7 +34,7 @@ class RemainingRuns:
     ) -> None:  # fmt: skip
         self._plan, self._foreseen, self._runs, self._intents, self._stored = plan, foreseen, runs, intents, stored
         self._may_be_stored = may_be_stored
-        self._composed: dict[str, Composed] = {}
+        self._composed: dict[tuple[str, ...], Composed] = {}
 
     def work(self) -> list[Work]:
         """Return the runs in the order of the study. One that two methods share counts for the first."""
@@ -83,6 +83,9 @@ class RemainingRuns:
         yield from [Work(method.method, settings, stage=1, keeps_state=keeps_state)] * method.unchosen
 
     def _settings(self, name: str) -> Composed:
-        if name not in self._composed:
-            self._composed[name] = self._plan.composer.settings(self._runs[name].overrides)
-        return self._composed[name]
+        """Return the settings of the first run that differs from this one at most in its seed."""
+        overrides = self._runs[name].overrides
+        key = tuple(each for each in overrides if not each.startswith("seed="))
+        if key not in self._composed:
+            self._composed[key] = self._plan.composer.settings(overrides)
+        return self._composed[key]
