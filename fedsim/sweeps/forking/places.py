@@ -33,8 +33,9 @@ class Named(Settings, Protocol):
 def device_of(run: Settings) -> str:
     """Return the device that a run needs of this machine. A cluster assigns GPUs to its workers itself."""
     device = str(run.values["pool"].get("device", "cpu"))
-    joins_cluster = run.choices["pool"] == "ray" and (run.values["pool"].get("address") or job_address())
-    return "cpu" if device == "cuda" and joins_cluster else device
+    if device == "cuda" and run.choices["pool"] == "ray" and (run.values["pool"].get("address") or job_address()):
+        return "cpu"
+    return device
 
 
 def default_processes(runs: Collection[Settings], cores: int) -> int:
