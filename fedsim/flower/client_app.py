@@ -247,7 +247,7 @@ def _train_with_state(
         reply[CASES] = ConfigRecord(dict.fromkeys(result.special_cases, True))
     if result.loss is not None and learner.sends_losses:
         reply[LOSS] = ConfigRecord({"value": result.loss})
-    if result.passes is not None:
+    if result.passes is not None and learner.sends_losses:  # a rule may choose its passes by the data
         reply[PASSES] = ConfigRecord(result.passes._asdict())
     return reply
 
