@@ -17,7 +17,7 @@ import torch
 from torch.torch_version import TorchVersion
 
 OLDEST_TORCH = "2.11"
-"""The oldest release with which graphs were tested."""
+"""The oldest release whose source this file follows."""
 
 _STREAMS = 32
 """Torch hands out so many streams for a GPU, in a circle."""

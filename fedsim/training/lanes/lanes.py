@@ -13,7 +13,7 @@ from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.training.lanes.lane import Lane, NotCapturedError, Row, Workplace, shape_of
 
 MAX_LANES = 16
-"""More lanes were no faster."""
+"""Half of the streams that torch has for a GPU, so that the user's code keeps some."""
 
 MEMORY_SHARE = 0.25
 """The share of the GPU's free memory that lanes may take. The rest is for stacks, evaluations and the server."""
@@ -22,7 +22,7 @@ MISSES = 4
 """A graph is captured for every so many rows that have missed it. A capture and its checks cost about as many calls."""
 
 MAX_GRAPHS = 64
-"""The most graphs of a lane. The driver keeps about a megabyte for each."""
+"""The most graphs of a lane, because each takes memory in the driver."""
 
 
 class _Assignment(NamedTuple):
