@@ -71,9 +71,8 @@ def run_help() -> str:
     lines = [
         "usage: fedsim run [-m] [key=value ...]",
         "",
-        "Simulates one federated run in virtual time and stores its results.",
-        "Overrides select a choice in a group (strategy=fedbuff), or change a setting",
-        "(strategy.buffer_size=20, local.lr=0.05, compute.sigma=1.5).",
+        "Simulates one federated run in virtual time and stores its results. Overrides select a choice in a group",
+        "(strategy=fedbuff), or change a setting (strategy.buffer_size=20, local.lr=0.05, compute.sigma=1.5).",
         "",
         "keys of a run (default)",
         *_setting_lines("", CONFIG_FOLDER / f"{CONFIG_NAME}.yaml"),

@@ -111,7 +111,7 @@ def test_more_steps_add_no_waits(name: str, graphs: bool, monkeypatch: pytest.Mo
     expected = trainer_for(problem, jobs, Randomness(0)).train(tasks_of(problem, 5)[:2])
     with second_device():
         trainer = trainer_for(problem, jobs, Randomness(0), DEVICE, flags=GpuFlags(graphs=graphs))
-        for steps in (9, 1, 5):  # the first tasks include trials, and check the first replays
+        for steps in (15, 1, 5):  # the first tasks include trials, and check the first replays, also of short batches
             with Traffic() as traffic:
                 found = trainer.train(tasks_of(problem, steps)[:2])
             waits.append(traffic.waits)
