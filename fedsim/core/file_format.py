@@ -1,5 +1,5 @@
 """The number of the format of stored files."""
 
-FORMAT = 3
+FORMAT = 4
 """The format of the files that this release writes. Raise it with every change of their shape, and add a step to
 :mod:`fedsim.formats`."""

@@ -7,7 +7,7 @@ because files may be damaged, and also their own results, because a resume repla
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from fedsim.core.checks import plain_name, two_spellings
@@ -15,12 +15,12 @@ from fedsim.core.records.release_keys import BEGUN_BY, DRAWN_NUMBERS, EXACT_SUMS
 from fedsim.core.settings.config_hash import EXECUTION_KEYS, NEXT_CONFIG, config_sha256
 from fedsim.formats.attributes_of_2 import has_attributes, record_from_attributes, section_in
 from fedsim.formats.hash_of_2 import hashes_of_2
+from fedsim.formats.old_defaults import OldDefault, add_old_defaults, sections_in
 from fedsim.formats.renamed import with_todays_names
 
 Values = dict[str, Any]
 
-OLD_DEFAULTS: list[tuple[str, str, Any]] = [
-    # A changed default is one line: the stored name of the class, or "" for the top level; the setting; its old value.
+OLD_DEFAULTS: list[OldDefault] = [
     ("", "rounds", 100),
     ("", "eval_every", 1),
     ("", "patience", None),
@@ -63,8 +63,8 @@ def from_2(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[Valu
         settings = settings_from_2(settings)
     if isinstance(entries.get("settings"), Mapping):
         entries["settings"] = settings_from_2(entries["settings"])
-        for section in _sections(section_in(entries, "about_settings").get("called")):
-            _add_old_defaults(section)
+        for section in sections_in(section_in(entries, "about_settings").get("called")):
+            add_old_defaults(section, OLD_DEFAULTS)
     _add_entries(settings, entries)
     valid = {*hashes_of_2(config), config_sha256(config), config_sha256(settings)}
     if any(str(manifest.get(key)) in valid for key in ("config_sha256", NEXT_CONFIG)):
@@ -75,29 +75,14 @@ def from_2(config: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[Valu
 def settings_from_2(config: Mapping[str, Any]) -> Values:
     """Return settings under the keys of the command line with today's names of classes, and with ``OLD_DEFAULTS``."""
     settings: Values = with_todays_names(config)
-    for section in [settings, *_sections(settings)]:
-        _add_old_defaults(section)
+    for section in [settings, *sections_in(settings)]:
+        add_old_defaults(section, OLD_DEFAULTS)
     return settings
 
 
 def release_of(version: Any) -> tuple[int, ...]:
     """Return a version in a form that can be compared; empty if it is none."""
     return tuple(map(int, re.findall(r"\d{1,9}", str(version))[:3]))
-
-
-def _add_old_defaults(section: Values) -> None:
-    for owner, name, value in OLD_DEFAULTS:
-        if section.get("_target_", "") == owner:
-            section.setdefault(name, with_todays_names(value))
-
-
-def _sections(value: Any) -> Iterator[Values]:
-    """Yield the mappings with a ``_target_`` within a value."""
-    if isinstance(value, dict) and "_target_" in value:
-        yield value
-    if isinstance(value, (dict, list)):
-        for each in list(value.values() if isinstance(value, dict) else value):
-            yield from _sections(each)
 
 
 def _has_parts(config: Values) -> bool:
@@ -143,7 +128,7 @@ def _list_classes(config: Values, manifest: Values) -> None:
     """Add ``data.classes`` if two classes differ only in case, which needed no setting."""
     names = manifest.get("label_names")
     if isinstance(names, list) and two_spellings(map(str, names), plain_name):
-        for section in _sections([config, manifest.get("settings"), manifest.get("about_settings")]):
+        for section in sections_in([config, manifest.get("settings"), manifest.get("about_settings")]):
             if section["_target_"] in [f"fedsim.data.files.{each}" for each in ("TableFile", "ImageFolder", "NpzFile")]:
                 section.setdefault("classes", list(names))
 

@@ -15,7 +15,7 @@ from fedsim.core.records.release_keys import BEGUN_BY
 from fedsim.core.settings.arguments import Calls, accept, described, settings_of
 from fedsim.core.settings.stored_names import stored_name
 from fedsim.core.user_code.introspection import argument_defaults, is_fedsim
-from fedsim.formats.from_2 import OLD_DEFAULTS
+from fedsim.formats import from_2, from_3
 from fedsim.runs.limits import is_limit, load_continuable
 from fedsim.runs.parts import PARTS, find, sections
 from fedsim.runs.preparation.prepare import Setup
@@ -50,9 +50,10 @@ def with_stored_arguments(setup: Setup) -> Setup:
 
 def _at_changed_default(part: Any, given: Mapping[str, Any], stored: Mapping[str, Any]) -> list[str]:
     """Return the arguments of a part that have their default, where the stored run has the default of its release."""
-    changed = {name: old for owner, name, old in OLD_DEFAULTS if owner == stored_name(type(part))}
+    old_defaults = [*from_2.OLD_DEFAULTS, *from_3.OLD_DEFAULTS]
+    changed = [(name, old) for owner, name, old in old_defaults if owner == stored_name(type(part))]
     defaults = argument_defaults(type(part))
-    return [name for name, old in changed.items() if (given.get(name), stored.get(name)) == (defaults[name], old)]
+    return [name for name, old in changed if (given.get(name), stored.get(name)) == (defaults[name], old)]
 
 
 def stored_rate(setup: Setup) -> float | None:
