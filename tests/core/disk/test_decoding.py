@@ -21,8 +21,23 @@ def test_a_code_page_is_detected(text, charset):
     assert as_utf8(text.encode(charset)) == (text.encode(), charset.replace("ascii", "utf-8"))
 
 
+@pytest.mark.parametrize(
+    ("word", "charset"),
+    [("durée", "cp1252"), ("Größe", "cp1252"), ("duração", "cp1252"), ("højde", "cp1252"), ("возраст", "cp1251")],
+)
+def test_digits_do_not_mislead_the_guess(word, charset):
+    text = f"age;weight;{word}\r\n" + "".join(f"{20 + at};{50 + at * 0.7:.1f};{at % 2}\r\n" for at in range(60))
+    assert as_utf8(text.encode(charset)) == (text.encode(), charset)
+
+
+@pytest.mark.parametrize("charset", ["utf-16-be", "utf-16-le"])
+@pytest.mark.parametrize("text", [POLISH, FRENCH], ids=["Polish", "French"])
+def test_utf_16_without_its_mark_can_be_stated(text, charset):
+    assert as_utf8(text.encode(charset), charset)[0] == text.encode()
+
+
 @pytest.mark.parametrize("stated", [None, "cp1250"])
-@pytest.mark.parametrize("charset", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("charset", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_unicode_stays_unicode_beside_a_stated_code_page(charset, stated):
     assert as_utf8(POLISH.encode(charset), stated)[0] == POLISH.encode()
 
@@ -41,6 +56,6 @@ def test_yaml_and_lines_to_predict_are_decoded_like_tables(charset, tmp_path):
 
 
 def test_a_yaml_file_without_text_is_rejected(tmp_path):
-    (tmp_path / "a.yaml").write_bytes(bytes(range(256)))
+    (tmp_path / "a.yaml").write_bytes(b"\xff\0\0\0" * 9)
     with pytest.raises(ConfigError, match=r"a\.yaml: cannot be read as yaml: .*no text"):
         read_settings(tmp_path / "a.yaml")
