@@ -14,6 +14,9 @@ CHARSETS = (
 _WORD = re.compile(rb"(?<![A-Za-z])[A-Za-z]*+[\x80-\xff][\0\x40-\xff]*")
 """A word with other bytes than ASCII. Without its first two parts, long runs of letters would take quadratic time."""
 
+_WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+"""How UTF-16 and UTF-32 begin. ``_WORD`` would cut their characters apart, and chardet would then ignore the mark."""
+
 
 def as_utf8(content: bytes, charset: str | None = None) -> tuple[bytes, str]:
     """Return a text as UTF-8, and the character set that it had. ``charset`` applies unless the text is in Unicode.
@@ -38,7 +41,8 @@ def _guess(content: bytes) -> str | None:
     """Return chardet's guess. It gets each word that is not ASCII once, because the digits of a table mislead it."""
     import chardet  # commands without such a file start faster
 
-    words = b" ".join(dict.fromkeys(each[0] for each in _WORD.finditer(content)))
+    if not content.startswith(_WIDE_MARKS):
+        content = b" ".join(dict.fromkeys(each[0] for each in _WORD.finditer(content)))
     return chardet.detect(
-        words, max_bytes=len(words) + 1, prefer_superset=True, compat_names=False, include_encodings=CHARSETS
+        content, max_bytes=len(content) + 1, prefer_superset=True, compat_names=False, include_encodings=CHARSETS
     )["encoding"]

@@ -30,6 +30,12 @@ def test_digits_do_not_mislead_the_guess(word, charset):
     assert as_utf8(text.encode(charset)) == (text.encode(), charset)
 
 
+@pytest.mark.parametrize("charset", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("text", ["age\tGröße\tStraße\n", "naïve\n°C\taño;Größe\n"])
+def test_a_mark_decides_whatever_letters_follow(text, charset):
+    assert as_utf8(f"\ufeff{text}".encode(charset))[0] == text.encode()
+
+
 @pytest.mark.parametrize("charset", ["utf-16-be", "utf-16-le"])
 @pytest.mark.parametrize("text", [POLISH, FRENCH], ids=["Polish", "French"])
 def test_utf_16_without_its_mark_can_be_stated(text, charset):

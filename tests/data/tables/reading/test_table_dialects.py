@@ -81,7 +81,7 @@ def write_text(rng: random.Random, rows: list[list[Any]], folder: Path) -> Path:
     writer = csv.writer(text, delimiter=separator, quoting=quoting, lineterminator=rng.choice(["\n", "\r\n"]))  # type: ignore[arg-type]
     writer.writerows(row + end for row in with_layout(rng, cells))
     declared = rng.choice(["", "", f"sep={separator}\r\n"])
-    content = (declared + text.getvalue()).encode(rng.choice(["utf-8", "utf-8-sig", "cp1252", "utf-16", "utf-16-le"]))
+    content = (declared + text.getvalue()).encode(rng.choice(["utf-8", "utf-8-sig", "cp1252", "utf-16", "utf-32"]))
     path = folder / rng.choice(["rows.csv", "rows.tsv", "ROWS.TXT", "rows.csv.gz"])
     path.write_bytes(gzip.compress(content) if path.suffix == ".gz" else content)
     return path
