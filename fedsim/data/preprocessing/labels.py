@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.checks import plain_name, suggest, two_spellings
+from fedsim.core.checks import normal_name, plain_name, suggest, two_spellings
 from fedsim.core.errors import ConfigError
 from fedsim.core.spellings import spellings
 from fedsim.data.preprocessing.arrays import as_array, item_type
@@ -131,6 +131,7 @@ def number_classes(
 
     Raises:
         ConfigError: for missing labels, labels that are not a class, and unlisted classes that differ only in case.
+            Single letters may, as in handwriting.
     """
     arrays = {f"{name}: y_train": train} | ({} if test is None else {f"{name}: y_test": test})
     given = _in_one_spelling([_numbers_or_texts(where, each) for where, each in arrays.items()], label_names)
@@ -170,7 +171,7 @@ def _labels_of_classes(name: str, labels: list[NDArray[Any]]) -> NDArray[Any]:
         numbers: NDArray[Any] = all_labels[all_labels <= train[-1]]
         if numbers[0] == 0 and len(numbers) == train[-1] + 1:
             return numbers
-    elif pair := two_spellings(train.tolist(), plain_name):
+    elif pair := two_spellings([each for each in train.tolist() if len(normal_name(each)) > 1], plain_name):
         raise ConfigError(
             f"{name}: the classes {pair[0][:60]!r} and {pair[1][:60]!r} differ only in letter case or underscores; "
             "spell them the same, or list all classes in data.classes (for a Dataset: label_names)"

@@ -122,3 +122,9 @@ def test_classes_that_differ_in_case_must_be_listed(source, tmp_path: Path) -> N
 def test_a_list_of_classes_is_rejected_for_a_regression(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only for targets=classes"):
         table(tmp_path, classes=["well", "sick"]).load("numbers")
+
+
+def test_single_letters_are_classes_in_both_cases() -> None:
+    frame = pd.DataFrame({"x": range(20), "label": list("aAéÉ") * 5})
+    for data in (Dataset.from_frame(frame), Dataset.from_arrays(frame[["x"]], frame.label)):
+        assert data.label_names == ("A", "a", "É", "é")
