@@ -113,8 +113,9 @@ class TraceCompute(FlopCompute, _Matching):
     Args:
         path: table of the devices, or folder of the trace.
         match: which row a client gets: ``name`` for the row whose column ``device`` has its name; ``position`` for row
-            i of client i; False for a random one. None is ``name`` if the table names the clients, otherwise False.
-            True is ``name`` if both have names or numbers, otherwise ``position``.
+            i of client i; False for a random one. None is ``name`` if the table names the clients, otherwise False;
+            it is rejected if the table has one other name for each named client. True is ``name`` if both have names or
+            numbers, otherwise ``position``.
     """
 
     _caveat = ""

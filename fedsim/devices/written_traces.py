@@ -50,10 +50,11 @@ def read_written_tables(
     import pandas as pd
     import pyarrow as pa
 
-    from fedsim.data.tables.oddities import check_rows
+    from fedsim.data.tables.oddities import check_rows, check_total_of_devices
     from fedsim.data.tables.reading.one_file import read_file
 
     devices = read_file(paths[0], verbatim=["device"], where=places[0], expected=optional)
+    check_total_of_devices(devices)
     check_rows(devices)
     found = [name for name in optional if devices.find(name)]
     columns = {name: _numbers(devices, name) for name in used_columns(places[0], found)}

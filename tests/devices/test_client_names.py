@@ -73,7 +73,7 @@ def test_clients_get_their_rows(match, rows, more):
     assert found.clients.seconds_per_step.tolist() == rows
 
 
-@pytest.mark.parametrize(("names", "match"), [(NAMES, False), (("pi", "phone", "laptop"), None)])
+@pytest.mark.parametrize(("names", "match"), [(NAMES, False), (("pi", "phone", "laptop", "server"), None)])
 def test_rows_are_drawn_on_request_or_if_they_name_no_client(names, match):
     named, other = (run(each, compute=TraceCompute(table(names), match=match)).clients for each in (parts(), Iid()))
     assert named.seconds_per_step.tolist() == other.seconds_per_step.tolist() != [1, 2, 3]

@@ -71,3 +71,17 @@ def test_a_wrong_row_is_named(devices: str, presence: str, said: str, tmp_path: 
     (tmp_path / "presence.csv").write_text(presence)
     with pytest.raises(ConfigError, match=said):
         load_trace(str(tmp_path))
+
+
+@pytest.mark.parametrize("rows", ["a,0.1 b,0.2 Total,0.3", "TOTAL:,0.5 a,0.1 b,0.2", "a,0.1 b,0.2 Summe,0.3"])
+@pytest.mark.parametrize("column", ["device", "name"])
+def test_a_row_of_totals_is_no_device(rows: str, column: str, tmp_path: Path) -> None:
+    (tmp_path / "devices.csv").write_text("\n".join([f"{column},seconds_per_step", *rows.split()]))
+    with pytest.raises(ConfigError, match=r"holds totals .*, and is no device; delete it"):
+        load_trace(str(tmp_path))
+
+
+@pytest.mark.parametrize("last", ["c,0.4", "average,0.2", "Total Energies,0.5", "Somme,0.3"])
+def test_a_device_may_have_a_similar_name_or_the_sum_of_others(last: str, tmp_path: Path) -> None:
+    (tmp_path / "devices.csv").write_text(f"device,seconds_per_step\nfast,0.1\nslow,0.3\n{last}\n")
+    assert load_trace(str(tmp_path)).devices == 3

@@ -26,6 +26,8 @@ TOTAL = re.compile(
     r"((grand|sub) ?-?)?(totals?|totale|totaal|sum|summe|somme|gesamt(summe)?|average|mean|all)( \w+)?:?"
 )
 
+PLAIN_TOTAL = re.compile(r"((grand|sub) ?-?)?totals?:?")
+
 ROW_NUMBERS = "row numbers"
 
 
@@ -73,6 +75,23 @@ def check_rows(table: Table) -> None:
     worded = [each for each in names if _has_texts(table.frame[each])]
     _check_repeated_header(table, names, worded)
     _check_totals(table, names, worded)
+
+
+def check_total_of_devices(table: Table) -> None:
+    """Reject a device that is named ``Total``, or that has a similar name and the sum of the others in a column.
+
+    Among examples, such a word may be a category. Among devices, ``average`` may stand beside ``slow`` and ``fast``.
+    """
+    columns = table.frame.columns.drop_duplicates(keep=False)
+    name = table.find("device") or next((each for each in columns if _has_texts(table.frame[each])), None)
+    if name is None:
+        return
+    numbers = table.frame.select_dtypes("number").to_numpy(np.float64, na_value=np.nan)
+    for row in np.flatnonzero(_rows_with(table, name, TOTAL)).tolist():
+        word, others = shown(table.frame[name].iloc[row]), np.delete(numbers, row, axis=0)
+        is_sum = np.isclose(np.nansum(others, axis=0), numbers[row], rtol=1e-4, atol=0)
+        if PLAIN_TOTAL.fullmatch(plain_name(word)) or (is_sum & ((others > 0).sum(axis=0) > 1)).any():
+            raise ConfigError(f"{table.where}: {table.place(row)} holds totals ('{word}'), and is no device; delete it")
 
 
 def _check_repeated_header(table: Table, names: list[Any], worded: list[Any]) -> None:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from fedsim.core.errors import ConfigError
 from fedsim.core.spellings import check_named_sites, in_order
 from fedsim.data.partitions import PartitionFile
-from fedsim.data.summary import shown
+from fedsim.data.summary import listed, shown
 from fedsim.devices import System
 from fedsim.devices.edges import EdgeFile
 from fedsim.devices.graphs import Graph
@@ -44,8 +44,8 @@ class _File(NamedTuple):
         return self.names
 
 
-def name_clients(problem: Problem, system: System, strategy: Strategy, clients: int) -> None:
-    """Pass the names of the clients to the parts whose files use them."""
+def name_clients(problem: Problem, system: System, strategy: Strategy, clients: int, is_new: bool = True) -> None:
+    """Pass the names of the clients to the parts whose files use them. A resumed run keeps its random devices."""
 
     @functools.cache
     def names() -> tuple[str, ...] | None:
@@ -66,12 +66,35 @@ def name_clients(problem: Problem, system: System, strategy: Strategy, clients: 
         for file in files:
             check_named_sites(file.where, file.written, sites)
             if file.is_sample and not _refers_to(file, in_data, sites):
+                if is_new:
+                    _check_sample(file, sites)
+                    _check_sample(file, sites[: len(sites) - len(_held_out(problem))])
                 file.part.use_client_names(lambda: None)
         return
     ordered: list[_File] = []
     for file in sorted(files, key=lambda each: each.is_sample):
         if order := _match(file, ordered, clients):
             ordered.append(file._replace(names=order))
+        elif file.is_sample and ordered and is_new:
+            _check_sample(file, ordered[0].names)
+
+
+def _held_out(problem: Problem) -> tuple[str, ...]:
+    return getattr(getattr(problem, "sites", None), "held_out", ())
+
+
+def _check_sample(table: _File, sites: Sequence[str]) -> None:
+    """Reject a table of random devices that has one named device for each named site. It is probably no sample."""
+    if not 1 < len(sites) == len(table.names) == len(set(table.names)):
+        return
+    if any(all(plain_id(each).isdecimal() for each in names) for names in (sites, table.names)):
+        return
+    match = f"{table.where.partition('.')[0]}.match"
+    raise ConfigError(
+        f"{table.where}: has a device for each of {len(sites)} sites, but its names ({listed(table.names, 3)}) are not "
+        f"theirs ({listed(sites, 3)}); write the sites' names in the column device, or set {match}=position to give "
+        f"row i to client i, or {match}=false for random rows"
+    )
 
 
 def _files(partition: Any, topology: Any, system: System, clients: int) -> Iterator[_File]:
