@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,11 +21,14 @@ def main(
     directory: str, inputs: str, out: str | None = None, overwrite: bool = False, best: bool = False,
     client: str | None = None, module: str | None = None, data: str | None = None, trust: bool = False,
     device: str | None = None, id_column: str | None = None, architecture: int | None = None,
+    overrides: Sequence[str] = (),
 ) -> int:  # fmt: skip
     """Print the predictions as CSV, or write them to the file ``out``, and return the exit status.
 
-    ``overwrite`` allows to replace a file of the user. Other arguments are those of :meth:`fedsim.Run.predict`.
+    ``overwrite`` allows to replace a file of the user, and ``overrides`` may set ``data.charset``. Other arguments are
+    those of :meth:`fedsim.Run.predict`.
     """
+    charset = _charset_in(overrides)
     target = None if out is None else Path(out)
     if target is not None:
         if target.suffix.lower() not in (".csv", ".parquet"):
@@ -48,6 +52,7 @@ def main(
         device=device,
         id_column=id_column,
         architecture=architecture,
+        charset=charset,
     )
     if target is None:
         sys.stdout.write(_as_csv(table))
@@ -59,6 +64,16 @@ def main(
             table.to_parquet(draft, index=False)
     print(one_line(f"{target}: {len(table):,} predictions"))
     return 0
+
+
+def _charset_in(overrides: Sequence[str]) -> str | None:
+    charset = None
+    for word in overrides:
+        key, _, value = word.partition("=")
+        if key != "data.charset":
+            raise ConfigError(f"{word}: predict takes one file or folder, and no setting but data.charset")
+        charset = None if value == "null" else value
+    return charset
 
 
 def _as_csv(table: pd.DataFrame) -> str:

@@ -37,6 +37,9 @@ ROUNDING = 1e-3
 IN_ORDER = "clients_in_order"
 """The key in ``Encoding.inputs`` of a run whose clients keep the order of their numbers or names, if all take part."""
 
+SCALED_ROWS = "scaled_rows"
+"""The key in ``Encoding.inputs`` of arrays whose features were standardised by default."""
+
 
 @dataclass(frozen=True)
 class Encoding:
@@ -120,6 +123,16 @@ class Encoding:
     def known_labels(self) -> tuple[Any, ...] | None:
         """The label of each class, also if the labels are ``0 .. k - 1``; for other targets ``label_names``."""
         return target_kind(self.targets).known_labels(self.classes, self.label_names)
+
+    @property
+    def guessed_charset(self) -> str | None:
+        """The character set that was guessed for the files of a table; None if there was no single guess."""
+        form = self.inputs.get("format")
+        return form.get("guessed_charset") if isinstance(form, Mapping) else None
+
+    def with_charset(self, charset: str) -> Encoding:
+        """Return a copy with which new files are read in a character set."""
+        return replace(self, inputs={**self.inputs, "format": {**self.inputs.get("format", {}), "charset": charset}})
 
     def encode(self, x: Any, where: str = "inputs") -> Tensor:
         """Shape and scale raw examples ``[n, ...]`` as the training examples were.

@@ -19,11 +19,18 @@ class Fit(NamedTuple):
     """None leaves it to the problem."""
     trains: bool = True
     """Whether the run trains, so that an initial model can adapt to another encoding."""
+    guessed_charset: str | None = None
+    """The guess for the tables of an earlier run, which replaces a new one."""
+    is_new: bool = True
+    """False if the run has begun with these data, so that doubts about them no longer stop it."""
 
     @classmethod
     def of(cls, encoding: Encoding) -> Fit:
         """Return the choices with which the same data get this encoding again."""
-        return cls(encoding.fitted_on_test, encoding.scaling == "features", encoding.target_moments is not None)
+        return cls(
+            encoding.fitted_on_test, encoding.scaling == "features", encoding.target_moments is not None,
+            guessed_charset=encoding.guessed_charset, is_new=False,
+        )  # fmt: skip
 
 
 FIT = ContextVar("fit", default=Fit())  # noqa: B039 - it is immutable

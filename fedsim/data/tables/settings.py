@@ -38,6 +38,8 @@ class FileFormat:
     decimal: str | None = None
     charset: str | None = None
     sheet: str | None = None
+    guessed_charset: str | None = None
+    """No setting: the guess for the files on which a model was trained. Other files might get another one."""
 
 
 @dataclass(frozen=True)

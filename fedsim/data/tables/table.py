@@ -49,7 +49,7 @@ class Table:
         unwanted: the columns that messages have advised to leave out.
         misfits: what does not fit the encoding of the rows.
         fitted_on: the rows on which that encoding is fitted, ``training`` or ``test``.
-        guessed_charset: that of a single CSV file, unless it is in Unicode or has a stated one.
+        guessed_charset: that of the CSV files that are not in Unicode and have no stated one, if it is the same.
     """
 
     where: str
@@ -104,8 +104,15 @@ class Table:
         names = [shown(each) for each in self.frame.columns]
         text = f"one of {listed(names, 30)}" if name is None or len(names) > 30 else suggest(shown(name), names)
         has_no_names = self.files and 2 * is_number(pa.array(names, pa.string())).sum() > len(names)
+        text += self.doubt_about_letters(names)
         is_numbered = names == [str(each + 1) for each in range(len(names))]
         return text + ("; if the file has no header, set data.header=false" if has_no_names and not is_numbered else "")
+
+    def doubt_about_letters(self, texts: Sequence[str]) -> str:
+        """Return the end of a message about names or cells that a guessed character set may have garbled."""
+        if self.guessed_charset is None or all(each.isascii() for each in texts):
+            return ""
+        return f"; it was read as {self.guessed_charset}, so if it needs another character set, set data.charset"
 
     def column(self, name: Any) -> pd.Series[Any]:
         """Return a column."""
@@ -288,7 +295,14 @@ def joined(where: str, tables: Sequence[Table]) -> Table:
         tables[0].decimal if len({each.decimal for each in tables}) == 1 else None,
         _joined_notes(tables),
         [each.decimal for each in tables],
+        guessed_charset=common_guess(tables),
     )
+
+
+def common_guess(tables: Sequence[Table]) -> str | None:
+    """Return the character set that was guessed for tables; None if there is none, or there are several."""
+    guesses = {each.guessed_charset for each in tables if each.guessed_charset}
+    return guesses.pop() if len(guesses) == 1 else None
 
 
 def _joined_notes(tables: Sequence[Table]) -> list[str]:

@@ -175,9 +175,10 @@ def _character_codes(texts: list[dict[str, str]], encoding: Encoding) -> list[li
 
 def _lines(path: Path, encoding: Encoding) -> list[str] | None:
     """Return the lines of a text file that are not empty; None if its first line is the header of a table."""
+    form = encoding.inputs.get("format", {})
     try:
-        text = read_utf8(str(path), path, encoding.inputs.get("format", {}).get("charset"))[0].decode()
-    except (OSError, ValueError) as error:
+        text = read_utf8(str(path), path, form.get("charset") or form.get("guessed_charset"))[0].decode()
+    except (OSError, ValueError, LookupError) as error:
         raise ConfigError(f"{path}: cannot be read ({error_text(error)})") from None
     lines = [line.strip() for line in re.split(r"[\r\n]", text) if line.strip()]
     first = lines[0].lower() if lines else ""

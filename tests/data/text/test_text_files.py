@@ -163,8 +163,8 @@ def test_a_wrong_guess_does_not_make_two_classes_of_one(other, tmp_path):
     text = "x,label\n" + "1,daño\n2,sano\n" * 10
     (tmp_path / "a.csv").write_bytes(text.encode("cp1252"))
     (tmp_path / "b.csv").write_bytes(f"{text}3,sano\n".encode(other))
-    guesses = cycle(["iso8859-2", other])
-    with mock.patch("chardet.detect", lambda *_, **__: {"encoding": next(guesses)}):
+    guesses = cycle([{"encoding": "iso8859-2"}, {"encoding": other}])
+    with mock.patch("chardet.detect", side_effect=guesses):
         with pytest.raises(ConfigError, match=r"dańo in a\.csv and daño in b\.csv .* set data\.charset"):
             TableFile(str(tmp_path), client="file").load()
         assert TableFile(str(tmp_path), client="file", charset="cp1252").load().label_names == ("daño", "sano")

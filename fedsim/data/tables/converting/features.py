@@ -273,7 +273,8 @@ def _positions(table: Table, feature: Feature, markers: Sequence[str]) -> NDArra
             "category",
             feature.name,
             f"column {shown(feature.name)} has values that no {table.fitted_on} row has ({listed(new, 3)}) in "
-            f"{counted(int((positions < 0).sum()), 'row')}; all its inputs are 0 there",
+            f"{counted(int((positions < 0).sum()), 'row')}; all its inputs are 0 there"
+            + table.doubt_about_letters(new),
         )
     return positions
 

@@ -26,7 +26,7 @@ END = "\ufffe"
 
 def read_delimited(where: str, path: Path, form: FileFormat, wanted: Collection[str]) -> Cells:
     """Read the cells of a text file. ``wanted`` are plain names of columns that the header probably has."""
-    content, charset = read_utf8(where, path, form.charset)
+    content, charset = read_utf8(where, path, form.charset or form.guessed_charset)
     csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))  # by default, long texts are rejected
     lines = _first_lines(content, HEAD + int(form.header))
     declared = re.fullmatch(r'"?sep=(.)"?[,;\s]*', lines[0]) if lines else None  # by spreadsheets
