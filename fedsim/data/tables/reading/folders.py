@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -78,23 +79,26 @@ def find_files(path: str, all_are_clients: bool = False) -> TableFiles:
         base = Path(os.path.commonpath([each.parent for each in found] or [Path()]))
     tables = tables_among(found)
     parts = {each: _part(each.name) or _part(each.relative_to(base).parts[0]) for each in tables}
+    named = named_parts([each for each in tables if not _is_note(each)], base)
     files = TableFiles(_of_part(parts, "train"), _of_part(parts, "test"))
     if not files.train:
-        files = _paired_by_name(tables, base)
+        files = _paired_by_name(named, base)
         may_have_any_names = all_are_clients or not root.is_dir() or files.test
         if not (files.train and may_have_any_names):
             hint = "; for one file per client set data.client=file" if tables and root.is_dir() else ""
             raise ConfigError(f"data.path={path}: there is no table in it whose name begins with train{hint}")
-    _check_places(path, files, [each for each in tables if not parts[each]], base)
+    _check_places(path, files, [each for each in tables if not parts[each]], named, base)
     _check_formats(path, [*files.train, *files.test])
     used = {*files.train, *files.test}
+    parts |= {each: part for each, part in named.items() if part == "val"}
     return files._replace(left_out=_describe_left_out([each for each in found if each not in used], parts, base))
 
 
-def _check_places(path: str, files: TableFiles, others: Sequence[Path], base: Path) -> None:
+def _check_places(path: str, files: TableFiles, others: Sequence[Path], named: Mapping[Path, str], base: Path) -> None:
     """Reject test and validation files that would be trained on, and test files among ``others`` that are not used."""
     trained = [each for each in files.train if _part(each.name) != "train"]
-    misplaced = _named(trained, "val", base) + _named([*trained, *others], "test", base)
+    misplaced = [each for each in trained if named.get(each) == "val"]
+    misplaced += [each for each in (*trained, *others) if named.get(each) == "test"]
     if names := dict.fromkeys(each.relative_to(base) for each in misplaced if each not in files.test):
         raise ConfigError(
             f"data.path={path}: {listed(names)}: named for testing or validation, but not usable as such; name test "
@@ -133,21 +137,26 @@ def _of_part(parts: Mapping[Path, str], part: str) -> list[Path]:
     return [each for each in files if _unpacked(each.name.lower()).endswith(PREFERRED)] or files
 
 
-def _paired_by_name(tables: Sequence[Path], base: Path) -> TableFiles:
-    """Return ``test.csv``, and ``north_test.csv`` beside ``north.csv``, as test files, and all others for training."""
-    data = [each for each in tables if not _is_note(each)]
-    named = _named(data, "test", base)
-    others = [each for each in data if each not in named]
-    twins = dict(zip(named, twins_of(named, others, base), strict=True))
-    shared = [each for each in named if each.parent == base and not without_part(_stem(each))]
-    test = [each for each in named if twins[each] is not None or each in shared]
-    return TableFiles([each for each in data if each not in test], test)
+def _paired_by_name(named: Mapping[Path, str], base: Path) -> TableFiles:
+    """Return ``test.csv``, and ``north_test.csv`` beside ``north.csv``, as test files, and the others for training.
+
+    Such files for validation are left out. ``named`` is the result of :func:`named_parts`.
+    """
+    held = [each for each, part in named.items() if part in ("test", "val")]
+    twins = twins_of(held, [each for each, part in named.items() if part not in ("test", "val")], base)
+    placed = set()
+    for file, twin in zip(held, twins, strict=True):
+        if twin is not None or (file.parent == base and not without_part(_stem(file), named[file])):
+            placed.add(file)
+    test = [each for each in held if each in placed and named[each] == "test"]
+    return TableFiles([each for each in named if each not in placed], test)
 
 
 def _describe_left_out(unused: Sequence[Path], parts: Mapping[Path, str], base: Path) -> str:
-    """Return a line with the ``unused`` files by reason, given ``train``, ``test`` or nothing for each table."""
+    """Return a line with the ``unused`` files by reason, given ``train``, ``test``, ``val`` or "" for each table."""
     reasons = {"not named train or test": [each for each in unused if each in parts and not parts[each]]}
-    reasons["another table is preferred"] = [each for each in unused if parts.get(each)]
+    reasons["for validation"] = [each for each in unused if parts.get(each) == "val"]
+    reasons["another table is preferred"] = [each for each in unused if parts.get(each) in ("train", "test")]
     others = [each for each in unused if each not in parts]
     for kind, name in (("json", "JSON"), ("conll", "CoNLL")):
         reasons[f"{name} beside other tables"] = [each for each in others if table_kind(each) == kind]
@@ -179,10 +188,6 @@ def _without_descriptions(tables: Sequence[Path]) -> list[Path]:
     return [each for each in tables if each in kept]
 
 
-def _named(files: Sequence[Path], part: str, base: Path) -> list[Path]:
-    return [each for each in files if _part_word(each.relative_to(base)) == part]
-
-
 def _is_note(file: Path) -> bool:
     return file.stem.lower() in ("readme", "license", "licence")
 
@@ -191,32 +196,63 @@ def _stem(file: Path) -> str:
     return Path(_unpacked(file.name)).stem
 
 
-def _part_word(file: Path) -> str:
-    """Return ``train``, ``test`` or ``val`` for the last such word in a relative path; empty if it has none."""
-    words = PART_WORD.findall(str(file.with_name(_stem(file))))
-    return str(words[-1]).lower() if words else ""
+def named_parts(files: Sequence[Path], base: Path) -> dict[Path, str]:
+    """Return ``train``, ``test`` or ``val`` for the last such word in each path below ``base``; empty if it has none.
+
+    A word that all files have within their names does not count, as in ``blood_test_north.csv``.
+    """
+    names = {each: each.relative_to(base).with_name(_stem(each)) for each in files}
+    counts = [Counter(_part_words(name)) for name in names.values()]
+    shared = Counter({word: min(each[word] for each in counts) for word in ("train", "test", "val") if counts})
+    parts = {}
+    for file, name in names.items():
+        words = _part_words(name)
+        own = Counter(words) - shared
+        own.update(word for each in name.parts if PART_WORD.fullmatch(each) for word in _part_words(each))  # test.csv
+        parts[file] = next((word for word in reversed(words) if word in own), "")
+    return parts
 
 
-def without_part(name: str) -> str:
-    """Return a name without its last word for a part: ``north`` for ``north_train``."""
-    found = [*PART_WORD.finditer(name)]
+def _part_words(name: str | Path) -> list[str]:
+    return [each.lower() for each in PART_WORD.findall(str(name))]
+
+
+def without_part(name: str, part: str) -> str:
+    """Return a name without its last word for a part: ``north`` for ``north_train`` and ``train``."""
+    found = [each for each in PART_WORD.finditer(name) if each[1].lower() == part]
     if not found:
         return name
     before, after = name[: found[-1].start()].rstrip("_-. /"), name[found[-1].end() :].lstrip("_-. /")
     return f"{before}_{after}" if before and after else before + after
 
 
-def twins_of(test: Sequence[Path], train: Sequence[Path], base: Path | None = None) -> list[int | None]:
-    """Return for each test file the position of the training file that has its name, but for ``train`` and ``test``."""
-    base = base or Path(os.path.commonpath([each.parent for each in (*train, *test)]))
+def twins_of(held: Sequence[Path], train: Sequence[Path], base: Path) -> list[int | None]:
+    """Return for each test or validation file the position of the training file with its name, but for their parts."""
 
-    def key(file: Path, part: str) -> str:
-        name = str(file.relative_to(base).with_name(_stem(file)))
-        name = without_part(name) if _part_word(file.relative_to(base)) == part else name
-        return re.sub(r"[\W_]+", " ", normal_name(name)).casefold()
+    def key(file: Path) -> str:
+        name = PART_WORD.sub(" ", str(file.relative_to(base).with_name(_stem(file))))
+        return re.sub(r"[\W_]+", " ", normal_name(name)).strip().casefold()
 
-    positions = {key(each, "train"): at for at, each in enumerate(train)}
-    return [positions.get(key(each, "test")) for each in test]
+    positions = {key(each): at for at, each in enumerate(train)}
+    return [positions.get(key(each)) for each in held]
+
+
+def site_names(files: TableFiles) -> list[str]:
+    """Return the site of each training file and of each test file; empty for a test file of no single site."""
+    every = [*files.train, *files.test]
+    base = Path(os.path.commonpath([each.parent for each in every]))
+    names, twins = client_names(files.train), twins_of(files.test, files.train, base)
+    if all(each is None for each in twins):
+        return names + [""] * len(twins)
+    parts, short = named_parts(every, base), []
+    for file, name in zip(files.train, names, strict=True):
+        is_marked = parts[file] == "train" and not name.lower().startswith("train")
+        short.append(without_part(name, "train") if is_marked else name)
+    if all(short) and len(set(short)) == len(names):
+        names = short
+    # Beside other sites' own test files, test_west.csv is that of a site that does not train.
+    others = [without_part(each, "test") for each in client_names(files.test)]
+    return names + [other if twin is None else names[twin] for twin, other in zip(twins, others, strict=True)]
 
 
 def _entries(folder: Path) -> list[Path]:

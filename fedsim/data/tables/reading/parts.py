@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,9 +14,11 @@ import pandas as pd
 from fedsim.core.checks import plain_name
 from fedsim.core.errors import ConfigError, error_text
 from fedsim.data.batching.batches import LABEL_COLUMNS
+from fedsim.data.preprocessing.fitting import FIT
 from fedsim.data.summary import counted, listed, shown
 from fedsim.data.tables.oddities import check_rows
-from fedsim.data.tables.reading.folders import TableFiles, client_names, find_files, table_kind, twins_of, without_part
+from fedsim.data.tables.reading.copies import check_copies, check_pooled
+from fedsim.data.tables.reading.folders import TableFiles, find_files, site_names, table_kind
 from fedsim.data.tables.reading.one_file import read_file
 from fedsim.data.tables.reading.sentences import Sentences
 from fedsim.data.tables.settings import ColumnRoles, FileFormat, as_list
@@ -57,12 +57,14 @@ def read_parts(
         table.files = [name]
     _check_guesses(where, tables)
     if count > 1:
-        _check_copies(where, tables[:count])
+        check_copies(where, tables[:count])
     if FILE in (roles.client, *as_list(roles.group)) and all(each.find(FILE) is None for each in tables):
-        for at, name in enumerate(_site_names(found.train, found.test)):
+        for at, name in enumerate(site_names(found)):
             frame = tables[at].frame  # with over 100 columns, `assign` would print a PerformanceWarning
             tables[at] = replace(tables[at], frame=pd.concat([frame, pd.Series(name, frame.index, name=FILE)], axis=1))
     parts = [joined(where, each) for each in (tables[:count], tables[count:]) if each]
+    if count > 1 and FIT.get().is_new:
+        check_pooled(parts, FILE)
     _report_files(parts[0], found)
     return parts
 
@@ -114,34 +116,9 @@ def _report_files(table: Table, found: TableFiles) -> None:
         table.notes.append(f"left out: {found.left_out}")
 
 
-def _site_names(train: Sequence[Path], test: Sequence[Path]) -> list[str]:
-    """Return the site of each training file and of each test file; empty for a test file of no single site."""
-    names, twins = client_names(train), twins_of(test, train)
-    short = [each if each.lower().startswith("train") else without_part(each) for each in names]
-    if any(each is not None for each in twins) and all(short) and len(set(short)) == len(names):
-        names = short
-    # Beside other sites' own test files, test_west.csv is that of a site that does not train.
-    others = [without_part(each) for each in client_names(test)] if any(each is not None for each in twins) else None
-    return names + [names[twin] if twin is not None else others[at] if others else "" for at, twin in enumerate(twins)]
-
-
 def _short_names(files: Sequence[Path]) -> list[str]:
     names = [each.name for each in files]
     return names if len(set(names)) == len(names) else [str(each) for each in files]
-
-
-def _check_copies(where: str, tables: Sequence[Table]) -> None:
-    """Reject training files with the same rows, whose copies could be drawn for the test set."""
-    first: dict[int, Table] = {}
-    outlines = [str((len(each.frame), each.frame.max(numeric_only=True).tolist())) for each in tables]
-    counts = Counter(outlines)
-    for table, outline in zip(tables, outlines, strict=True):
-        if counts[outline] == 1:  # comparing the rows takes seconds
-            continue
-        rows = sorted(hash(pickle.dumps(row.tolist())) for row in table.frame.to_numpy())  # cells may be lists
-        twin = first.setdefault(hash(tuple(rows)), table)
-        if rows and twin is not table:
-            raise ConfigError(f"{where}: {twin.files[0]} and {table.files[0]} have the same rows; remove the copy")
 
 
 def read_new_rows(
@@ -198,7 +175,8 @@ def _read_new_file(
     saved, labels = _saved_format(path, inputs), [str(each) for each in as_list(inputs.get("label"))]
     unlabelled = None if saved.columns is None else [each for each in as_list(saved.columns) if each not in labels]
     read = read_file if (sentences := _sentences_of(inputs)) is None else sentences.read
-    forms = [FileFormat(decimal=saved.decimal, charset=saved.charset), FileFormat(decimal=saved.decimal), saved]
+    plain = FileFormat(decimal=saved.decimal)
+    forms = [replace(plain, charset=saved.charset, guessed_charset=saved.guessed_charset), plain, saved]
     forms += [replace(saved, columns=list(each)) for each in (unlabelled, needed) if each and saved.header is False]
     if saved.header is False and all(each.isdecimal() for each in needed):
         forms = forms[2:]  # a first row of data could pass for the names 1, 2, 3

@@ -171,6 +171,15 @@ def folder_of(folder: Path, names: str) -> TableFile:
         ("north.csv trainor.csv testville.csv", {0, 1, 2}, {0, 1, 2}),
         ("train1.csv trainNorth.csv val.csv testa.csv", {0, 1}, {3}),
         ("train_val.csv test.csv", {0}, {1}),
+        ("north_train.csv north_val.csv north_test.csv", {0}, {2}),
+        ("north.csv NorthValidation.csv", {0}, {0}),
+        ("north.csv test.csv valid.csv", {0}, {1}),
+        ("north.csv val/north.csv", {0}, {0}),
+        ("blood_test_north.csv blood_test_south.csv", {0, 1}, {0, 1}),
+        ("test_results_north.csv test_results_south.csv", {0, 1}, {0, 1}),
+        ("NorthValDeMarne.csv SouthValDeMarne.csv", {0, 1}, {0, 1}),
+        ("blood_test_north.csv blood_test_south.csv test.csv", {0, 1}, {2}),
+        ("train_blood_test.csv val_blood_test.csv test_blood_test.csv", {0}, {2}),
     ],
 )
 def test_names_tell_test_files_from_sites(tmp_path: Path, names: str, trained: set[int], tested: set[int]) -> None:
@@ -179,13 +188,27 @@ def test_names_tell_test_files_from_sites(tmp_path: Path, names: str, trained: s
 
 
 @pytest.mark.parametrize(
+    ("names", "site"),
+    [
+        ("blood_test_north.csv blood_test_north_val.csv blood_test_north_test.csv", "blood_test_north"),
+        ("north_train_blood_test.csv north_val_blood_test.csv north_test_blood_test.csv", "north_blood_test"),
+        ("north_train_delays.csv north_train_delays_val.csv north_train_delays_test.csv", "north_train_delays"),
+    ],
+)
+def test_a_word_that_all_files_have_belongs_to_the_name_of_the_site(tmp_path: Path, names: str, site: str) -> None:
+    data = folder_of(tmp_path, names).load()
+    assert (set(rows(data.train_x)), set(rows(data.test_x))) == ({0}, {2})
+    assert {*data.client_names, *data.test_clients} == {site}
+    assert f"left out: {names.split()[1]} (for validation)" in data.notes
+
+
+@pytest.mark.parametrize(
     "names",
     [
         "north.csv south_test.csv",
-        "north.csv north_val.csv",
-        "north.csv NorthValidation.csv",
-        "north.csv test.csv valid.csv",
-        "north.csv val/north.csv",
+        "north.csv south_val.csv",
+        "north.csv val_d_oise.csv",
+        "blood_test_north.csv blood_test_south_test.csv",
         "train/north.csv train/north_test.csv",
         "train.csv final_test.csv",
     ],
