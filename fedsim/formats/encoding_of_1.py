@@ -10,6 +10,7 @@ from typing import Any
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
+from fedsim.data.preprocessing.fitting import Fit, fitting
 from fedsim.formats.data_of_1 import as_read_by_1
 from fedsim.problems.classification import Classification, Regression
 from fedsim.problems.convex import LogisticRegression
@@ -59,7 +60,7 @@ def saved_from_data(
         loss = "binary" if settings.get("loss") == "binary" else None
         problem = kind(source, model, partition, targets, loss, validation=0, scale_targets=False)
     problem.check_data(False)
-    with at_image_size(model, ()):
+    with at_image_size(model, ()), fitting(Fit(scales_features=False, is_new=False)):
         problem.prepare(1, Randomness(_seed(config)))
     if manifest.get("data_sha256") not in (None, problem.data_sha256()):
         raise ConfigError(f"{where}: has saved no encoding, and was trained on other data than these; {remedy}")

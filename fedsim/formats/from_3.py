@@ -15,8 +15,11 @@ from fedsim.formats.renamed import with_todays_names
 
 Values = dict[str, Any]
 
+_ARRAY_READERS = ("fedsim.data.files.NpzFile", "fedsim.data.files.Leaf")
+
 OLD_DEFAULTS: list[OldDefault] = [
     # A changed default of a class is one line.
+    *((reader, "scaling", "images") for reader in _ARRAY_READERS),
 ]  # fmt: skip
 """The values that runs get for the settings that they lack. Any other missing setting has today's default."""
 
@@ -34,4 +37,16 @@ def settings_from_3(stored: Mapping[str, Any]) -> Values:
     values: Values = with_todays_names(stored)
     for section in sections_in(values):
         add_old_defaults(section, OLD_DEFAULTS)
+    for settings in (values, values.get("settings")):
+        _keep_unit_of_arrays(settings)
     return values
+
+
+def _keep_unit_of_arrays(settings: Any) -> None:
+    """State that the targets in files of arrays are not scaled. ``scale_targets=None`` has only scaled a table's."""
+    if not isinstance(settings, dict):
+        return
+    data, problem = settings.get("data"), settings.get("problem")
+    has_arrays = isinstance(data, dict) and data.get("_target_") in _ARRAY_READERS
+    if has_arrays and isinstance(problem, dict) and problem.get("scale_targets", False) is None:
+        problem["scale_targets"] = False

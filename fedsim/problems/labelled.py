@@ -15,6 +15,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.core.spellings import in_order
 from fedsim.core.user_code.introspection import is_fedsim
+from fedsim.data.array_rows import check_public_scale
 from fedsim.data.batching.items import Items
 from fedsim.data.checking.overview import overview
 from fedsim.data.dataset import Dataset, examples_sha256
@@ -76,6 +77,8 @@ class LabelledProblem(Problem):
     _sites: Sites | None = None
     _tested: Tested | None = None
     _has_groups = _has_copies = False
+    _has_stated_scaling = False
+    """Whether the data have a ``scaling``, or a ``mean`` and ``std``, that is no default."""
     _checks_data: bool | None = None
     _prints_findings = True
     _findings: Findings | None = None
@@ -115,6 +118,11 @@ class LabelledProblem(Problem):
     def prepare(self, clients: int, randomness: Randomness) -> None:
         loaded = load_for_run(self.data, self._targets, self._given_encoding)
         (data, self._data_sha256), (plain, self._plain_sha256) = loaded
+        if self._given_encoding is None:
+            if (scaled := self._with_default_scaling(data)) is not data:
+                data, self._data_sha256 = scaled, content_sha256(scaled)
+            check_public_scale(data)
+        self._has_stated_scaling = data.scaling_is_chosen or bool(data.moments and not data.pooled_statistics)
         if isinstance(data.train_x, Items) and not self._takes_items:
             raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
         ties = data.ties or Ties()
@@ -162,6 +170,10 @@ class LabelledProblem(Problem):
             inputs = {key: each for key, each in self._encoding.inputs.items() if key not in later}
             changed["_encoding"] = replace(self._encoding, inputs=inputs)
         return changed
+
+    def _with_default_scaling(self, data: Dataset) -> Dataset:
+        """Return the data with a scaling that depends on the model; the same object if there is none."""
+        return data
 
     def _describe_use(self, data: Dataset) -> DataUse:
         """Say what :meth:`prepare_data` has scaled and held out."""

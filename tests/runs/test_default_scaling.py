@@ -65,7 +65,7 @@ class Own(fedsim.Regression):
         (lambda: regression(frame_data(), scale_targets=False), "features"),
         (lambda: Own(frame_data(), Logistic(), Iid()), "features"),
         (lambda: regression(frame_data(shape=[2])), "none"),
-        (lambda: regression((X, FRAME.y.to_numpy())), "none"),
+        (lambda: regression((X, FRAME.y.to_numpy()), nn.Linear(2, 1)), "none"),
     ],
     ids=["model", "loss", "setting", "subclass", "shape", "arrays"],
 )
@@ -138,9 +138,11 @@ def test_a_copy_of_a_model_keeps_its_predictions_with_its_encoding_and_says_so_w
     (tmp_path / "copy").mkdir()
     initial = shutil.copy(tmp_path / "run/model.safetensors", tmp_path / "copy")
     assert simulate(own(frame_data()), initial=initial).metrics.mean_absolute_error.item() < 0.01
-    assert "has no encoding.json beside it" in caplog.text
-    shutil.copy(first.path / "encoding.json", tmp_path / "copy")
+    assert "has no encoding.json" not in caplog.text
     old = FRAME[FRAME.age > 60]
     others = Dataset.from_frame(old, test=old, targets="numbers")
+    simulate(own(others), rounds=1, initial=initial)
+    assert "has no encoding.json of its run beside it" in caplog.text
+    shutil.copy(first.path / "encoding.json", tmp_path / "copy")
     assert simulate(own(others, scale_targets=False), initial=initial).metrics.mean_absolute_error.item() < 0.01
     assert "scale_targets=false: has no effect" in caplog.text

@@ -148,7 +148,7 @@ def test_spiderboost_does_not_use_a_repeated_draw() -> None:
 
 def table() -> Dataset:
     x = np.random.default_rng(0).normal(size=(60, 8)).astype("float32")
-    return Dataset.from_arrays(x, x[:, 0] > 0)
+    return Dataset.from_arrays(x, x[:, 0] > 0, scaling="none")
 
 
 @pytest.mark.parametrize("method", ["naive", "frozen_a", "stacked", "exact", "fedadmm"])

@@ -83,7 +83,8 @@ def test_the_encoding_is_that_of_the_public_rows(tmp_path, source):
 
 
 def test_what_the_public_rows_lack(tmp_path):
-    frame = FRAME.assign(chol=FRAME.chol.where(FRAME.site != "c"), label=FRAME.label.where(FRAME.index > 5, 2))
+    frame = FRAME.assign(chol=FRAME.chol.where(FRAME.site != "c") / 200)
+    frame = frame.assign(label=FRAME.label.where(FRAME.index > 5, 2))
     problem = classification(held_out(frame, tmp_path), class_weights="balanced")
     simulate(problem)
     encoding = problem.encoding
@@ -212,9 +213,23 @@ def test_a_stopped_run_keeps_the_rows_on_which_it_has_fitted(tmp_path, monkeypat
     assert bool(resumed.guarantee.not_covered) != is_public
 
 
-def test_a_column_that_the_public_rows_lack_is_named(tmp_path, caplog):
-    FRAME[:80].drop(columns="site").to_csv(tmp_path / "train.csv", index=False)
-    PUBLIC.drop(columns="site").assign(chol=np.nan).to_csv(tmp_path / "test.csv", index=False)
-    problem = fedsim.Classification(TableFile(str(tmp_path), fill="median"), Logistic(), Iid())
-    simulate(problem)
-    assert "column chol is not scaled, because the public test rows have only one value or none" in caplog.text
+@pytest.mark.parametrize(
+    ("private", "public"),
+    [(FRAME.chol, np.nan), (FRAME.chol, 0), (pd.date_range("2024-01-01", periods=120), np.nan)],
+    ids=["lacking", "constant", "dates"],
+)
+def test_a_large_column_that_the_public_rows_lack_is_rejected(private, public, tmp_path):
+    def problem(**settings):
+        return fedsim.Classification(TableFile(str(tmp_path), fill="median", **settings), Logistic(), Iid())
+
+    FRAME.assign(chol=private)[:80].to_csv(tmp_path / "train.csv", index=False)
+    PUBLIC.assign(chol=public).to_csv(tmp_path / "test.csv", index=False)
+    with pytest.raises(fedsim.ConfigError, match=r"cannot scale chol, .* 'data.exclude=\[site,chol\]'"):
+        simulate(problem(exclude="site"))
+    simulate(problem(exclude=["site", "chol"]), 0)
+    simulate(problem(), 0, is_private=False)
+
+
+@pytest.mark.parametrize("column", [2024, np.arange(120) // 40 + 1, np.where(np.arange(120) == 3, 9, 0)])
+def test_a_column_that_needs_no_scale_may_be_constant_in_the_public_rows(column, tmp_path):
+    assert not simulate(classification(held_out(FRAME.assign(more=column), tmp_path)), 0).guarantee.not_covered

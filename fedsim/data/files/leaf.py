@@ -48,8 +48,9 @@ class Leaf(ImageSource):
             same size.
         shape: shape of one example, such as ``[28, 28]``, if examples are flat rows of pixels; None keeps the rows.
         scaling: ``images`` standardises images, ``features`` each feature, ``all`` all values together, ``none``
-            nothing: see :meth:`fedsim.Dataset.from_arrays`.
-        classes: all classes, in their order; None for the sorted labels, which must differ in more than letter case.
+            nothing: see :meth:`fedsim.Dataset.from_arrays`. Default: ``images``; for rows of other numbers with
+            ``model=mlp`` or ``logistic``, ``features``.
+        classes: all classes, in their order; None for the sorted labels, of which no two words differ only in case.
 
     Raises:
         ConfigError: if there is no such folder; from :meth:`load` if its files do not have LEAF's format.
@@ -63,7 +64,7 @@ class Leaf(ImageSource):
         images: str | None = None,
         size: list[int] | int | None = None,
         shape: list[int] | None = None,
-        scaling: str = "images",
+        scaling: str | None = None,
         augment: list[str] | str | None = None,
         mean: list[float] | float | None = None,
         std: list[float] | float | None = None,
@@ -78,7 +79,7 @@ class Leaf(ImageSource):
         if size is not None and images is None:
             raise ConfigError(f"size={size}: is for images; give their folder, images")
         self.shape, self.classes = without_omegaconf((shape, classes))
-        self.scaling = check_choice("scaling", scaling, SCALINGS)
+        self.scaling = None if scaling is None else check_choice("scaling", scaling, SCALINGS)
 
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:
         """Read the examples. Arguments are those of :meth:`fedsim.Dataset.from_arrays`."""

@@ -49,16 +49,17 @@ class NpzFile(ImageSource):
         path: the npz file or the folder. Python objects other than PFLlib's dictionary of arrays are rejected, because
             loading them could run code.
         scaling: ``images`` standardises images, ``features`` each feature, ``all`` all values together, ``none``
-            nothing: see :meth:`fedsim.Dataset.from_arrays`.
+            nothing: see :meth:`fedsim.Dataset.from_arrays`. Default: ``images``; for rows of other numbers with
+            ``model=mlp`` or ``logistic``, ``features``.
         shape: shape of one example, such as ``[28, 28]``, if the file has flat rows of pixels; None keeps the rows.
-        classes: all classes, in their order; None for the sorted labels, which must differ in more than letter case.
+        classes: all classes, in their order; None for the sorted labels, of which no two words differ only in case.
 
     Raises:
         ConfigError: if there is no such file; from :meth:`load` if the file does not contain these arrays.
     """
 
     def __init__(
-        self, path: str | None = None, scaling: str = "images", shape: list[int] | None = None,
+        self, path: str | None = None, scaling: str | None = None, shape: list[int] | None = None,
         augment: list[str] | str | None = None, mean: list[float] | float | None = None,
         std: list[float] | float | None = None, classes: list[str | int] | None = None,
     ) -> None:  # fmt: skip
@@ -68,7 +69,7 @@ class NpzFile(ImageSource):
         self.path = str(check_path("path", path))
         if not (Path(self.path).is_file() or Path(self.path).is_dir()):
             raise ConfigError(f"path={self.path}: no such file")
-        self.scaling = check_choice("scaling", scaling, SCALINGS)
+        self.scaling = None if scaling is None else check_choice("scaling", scaling, SCALINGS)
         self.shape, self.classes = without_omegaconf((shape, classes))
 
     def load(self, targets: str = "classes", encoding: Encoding | None = None) -> Dataset:

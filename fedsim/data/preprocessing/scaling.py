@@ -28,6 +28,10 @@ CHUNK = 1000
 FLAG_DEVIATION = 0.25
 """Standardised by its own deviation, a category of one row in 300 would be 17, and make a regression diverge."""
 
+LARGEST_UNSCALED_FEATURE = 3
+"""Root mean square up to which a feature that cannot be scaled is harmless beside standardised ones, such as a code of
+1 to 3 or a rare count."""
+
 
 def check_moments(mean: Any, std: Any) -> tuple[list[float] | None, list[float] | None]:
     """Check the settings ``mean`` and ``std``, a number or a list each, and return them as lists."""
@@ -162,6 +166,14 @@ def with_bounded_flags(moments: Moments, rows: Tensor) -> Moments:
     for (mean, deviation), is_flag in zip(moments, are_flags, strict=True):
         bounded.append((mean, FLAG_DEVIATION if is_flag and 0 < deviation < FLAG_DEVIATION else deviation))
     return tuple(bounded)
+
+
+def lacks_scale(train: NDArray[Any], public: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return for each feature whether it needs a scale, but has one value in the public rows. Both are ``[n, d]``."""
+    lacks = public.min(axis=0) == public.max(axis=0)
+    distances = train[:, lacks].astype(np.float64) - public[0, lacks]
+    lacks[lacks] = np.sqrt(np.square(distances).mean(axis=0)) > LARGEST_UNSCALED_FEATURE
+    return np.asarray(lacks)
 
 
 def rescaled(images: Tensor, before: Moments | None, after: Moments) -> Tensor:

@@ -22,7 +22,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.data.findings import MisfitError
 from fedsim.data.hashing import content_sha256
 from fedsim.data.partitions import DisjointSpread
-from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.encoding import SCALED_ROWS, Encoding
 from fedsim.flower.checks.site_checks import check_units, may_share, named_misfits, without_values
 from fedsim.problems.examples.client_split import HELD_OUT_PARTS, ClientSplit
 from fedsim.problems.examples.held_out import evaluated_sizes
@@ -46,10 +46,11 @@ def read_node_data(
 
 
 def scaled_as_server(data: Dataset, configured: Mapping[str, Any], server: Encoding) -> Dataset:
-    """Return a loader's examples with the server's scaling, if they or the server's table are scaled by default."""
+    """Return a loader's examples with the server's scaling, if they or the server's rows are scaled by default."""
     own = data.encoding
     is_own_default = own.scaling == "features" and not data.scaling_is_chosen
     is_servers_default = server.scaling == "features" and configured.get("scaling", "") is None
+    is_servers_default |= SCALED_ROWS in server.inputs
     if data.is_lazy or not (is_own_default or (is_servers_default and own.scaling == "none")):
         return data
     return replace(data, remake=None).with_encoding(replace(own, scaling=server.scaling, moments=server.moments))

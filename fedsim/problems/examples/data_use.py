@@ -11,10 +11,10 @@ from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
 from fedsim.data.files import Leaf, NpzFile
 from fedsim.data.image_source import ImageSource
-from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.data.preprocessing.encoding import SCALED_ROWS, Encoding
 from fedsim.data.summary import listed
 from fedsim.problems.examples.held_out import client_shares
-from fedsim.problems.models import Architectures
+from fedsim.problems.models import Architectures, Logistic, Mlp
 
 _SCALED = {"images": "each channel", "bytes": "each channel", "features": "each feature", "all": "all values"}
 
@@ -43,7 +43,7 @@ class DataUse(NamedTuple):
 
     lines: tuple[str, ...] = ()
     is_notable: bool = False
-    """Whether it holds or leaves examples out, has decided whether to scale images, or has changed tensors."""
+    """Whether it holds or leaves examples out, has decided whether to scale arrays, or has changed tensors."""
     entry: Mapping[str, Any] | None = None
     """The entry ``data_use`` of a manifest."""
     held_out: tuple[str, ...] = ()
@@ -64,7 +64,7 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     is_scaled = encoding.scaling != "none" and (encoding.scaling != "bytes" or problem.train_x.is_floating_point())
     is_fitted = _has_fitted_scaling(problem, encoding, data)
     if is_scaled:
-        is_default = is_fitted and encoding.scaling in ("images", "bytes")
+        is_default = is_fitted and (encoding.scaling in ("images", "bytes") or SCALED_ROWS in encoding.inputs)
     else:
         is_default = not data.scaling_is_chosen
     held_out = _held_out(problem)
@@ -99,6 +99,12 @@ def has_own_model(problem: Any) -> bool:
     """Return whether a supervised problem has a model that is not one of fedsim."""
     models = problem.model.models if isinstance(problem.model, Architectures) else [problem.model]
     return not all(is_fedsim(type(each).__module__) for each in models)
+
+
+def has_model_of_rows(problem: Any) -> bool:
+    """Return whether a supervised problem gives the user's data to fedsim's ``Mlp`` or ``Logistic`` only."""
+    models = problem.model.models if isinstance(problem.model, Architectures) else [problem.model]
+    return _has_users_arrays(problem) and all(type(each) in (Mlp, Logistic) for each in models)
 
 
 def conversions(problem: Any, data: Dataset) -> list[str]:

@@ -43,13 +43,23 @@ def _labels_by(runs: Mapping[str, Run], key: Callable[[Run], Any]) -> dict[Any, 
 
 def _unlike_scaling(runs: Mapping[str, Run]) -> Iterator[str]:
     by_default = {label: run for label, run in runs.items() if _use(run).get("scaling_is_default")}
-    if len(labels := _labels_by(by_default, lambda run: bool(_use(run).get("scaled")))) > 1:
-        yield Warned(
-            f"fedsim standardised the images of {named_groups(labels[True])}, but not those of "
-            f"{named_groups(labels[False])}, as it does not with random transformations or values outside 0 to 1; give "
-            "all the same mean and std, or scaling=none",
-            "unequal scaling",
+    if len(labels := _labels_by(by_default, lambda run: bool(_use(run).get("scaled")))) < 2:
+        return
+    shape = _use(runs[labels[True][0]]).get("shape")
+    if isinstance(shape, list) and len(shape) == 1:
+        inputs = "rows"
+        reason = "as it does only for mlp and logistic, and with privacy only by public rows; give all the same scaling"
+    else:
+        inputs = "images"
+        reason = (
+            "as it does not with random transformations or values outside 0 to 1; give all the same mean and std, or "
+            "scaling=none"
         )
+    yield Warned(
+        f"fedsim standardised the {inputs} of {named_groups(labels[True])}, but not those of "
+        f"{named_groups(labels[False])}, {reason}",
+        "unequal scaling",
+    )
 
 
 def _held_out(run: Run) -> str:

@@ -10,7 +10,7 @@ BASE_DATA = "base_data"
 ``data_depends_on_seed`` of that class."""
 
 PLAIN = "plain_data_sha256"
-"""Key of an identity whose data were preprocessed for privacy: the hash that they have in a run without it."""
+"""Key of an identity whose data were preprocessed for privacy, or scaled for its model: their hash without that."""
 
 EXAMPLES = "examples_sha256"
 """Key of a manifest whose user's data name their clients: a hash that is the same for all partitions of them."""

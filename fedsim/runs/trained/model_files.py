@@ -22,6 +22,7 @@ from fedsim.problems.sharing import UNTRAINED
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_parameters, is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module
 from fedsim.runs.trained.pretrained_folder import describe_outputs, write_base, write_preprocessor
+from fedsim.runs.trained.saved_encoding import SCALING_HASH, saved_of
 from fedsim.runs.trained.shared_weights import WEIGHTS
 
 logger = logging.getLogger("fedsim")
@@ -41,6 +42,8 @@ def write_model(path: Path, problem: Problem, model: Tensor, frozen_sha256: str 
     if isinstance(problem, LabelledProblem) and problem.encoding:  # for a copy of the file, without its encoding
         fit = Fit.of(problem.encoding)
         metadata |= {name: "true" for name in ("scales_features", "scales_targets") if getattr(fit, name)}
+        if (saved := saved_of(problem)) and (sha256 := saved.scaling_sha256):
+            metadata[SCALING_HASH] = sha256
     write(path, _file_parts(problem.saved_tensors(model), metadata))
 
 

@@ -48,15 +48,16 @@ def sources(folder: Path, frame: pd.DataFrame = FRAME) -> dict[str, Any]:
     x = frame.drop(columns=["kind", "site"]).to_numpy()
     made: dict[str, Any] = {
         "frame": Dataset.from_frame(frame, "kind", client="site", scaling="none"),
-        "arrays": Dataset.from_arrays(x, frame["kind"], clients=frame["site"]),
+        "arrays": Dataset.from_arrays(x, frame["kind"], clients=frame["site"], scaling="none"),
         "torch": Dataset.from_torch(
             TensorDataset(torch.tensor(x), torch.tensor(np.unique(frame["kind"], return_inverse=True)[1])),
             clients=frame["site"],
+            scaling="none",
         ),
     }
     kinds, sites = (frame[name].to_numpy(str) for name in ("kind", "site"))
     np.savez(folder / "rows.npz", x_train=x, y_train=kinds, client_train=sites)
-    made["npz"] = NpzFile(str(folder / "rows.npz"))
+    made["npz"] = NpzFile(str(folder / "rows.npz"), scaling="none")
     frame.to_csv(folder / "rows.csv", index=False)
     frame.to_csv(folder / "numbered.csv")
     frame.to_csv(folder / "semicolons.csv", sep=";", decimal=",", index=False)
@@ -221,7 +222,7 @@ WRONG_TABLES: dict[str, tuple[str, dict[str, Any], str]] = {
         {"label": "kind"},
         "row 2 has 4 cells, but there are 2 columns",
     ),
-    "binary": ("\0\1\udcff", {"label": "kind"}, "cannot be read as a csv table ("),
+    "binary": ("\udcff\0\0\0" * 9, {"label": "kind"}, "cannot be read as a csv table ("),
 }
 
 

@@ -16,7 +16,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.findings import Findings, Misfit, MisfitError
 from fedsim.data.preprocessing.encoding import SCALINGS, Encoding, fit_and_scale, fit_moments, shaped_inputs
 from fedsim.data.preprocessing.fitting import FIT
-from fedsim.data.preprocessing.scaling import with_bounded_flags
+from fedsim.data.preprocessing.scaling import lacks_scale, with_bounded_flags
 from fedsim.data.preprocessing.target_kinds import TARGET_KINDS, target_kind
 from fedsim.data.preprocessing.targets import split_rows
 from fedsim.data.summary import counted, listed, shown
@@ -113,7 +113,7 @@ class Conversion:
         findings = self._findings(tables, split, labels, inputs)
         values = _split_values(values, split)
         ranges = self._ranges(train, (inputs.features, values[0]), self._number_labels(train, labels, split.train))
-        self._warn_of_unscaled(train, inputs, values, split.public_tests)
+        self._check_public_scale(train, inputs, values, split.public_tests)
         for table in tables:
             table.keep(slice(0))
         x, fitted = self._scaled(inputs, values, split.public_tests)
@@ -292,18 +292,24 @@ class Conversion:
         time = None if self.roles.time is None else str(train.find(self.roles.time))
         return {RANGES: ranges_of(*features, time) | ranges_of(*labels, time)}
 
-    def _warn_of_unscaled(
+    def _check_public_scale(
         self, table: Table, inputs: TableInputs, values: list[list[NDArray[Any]]], public: list[int]
     ) -> None:
-        """Warn of the columns with large numbers for which the ``public`` test rows give no scale."""
-        if not public or self.encoding is not None or self.scaling not in (None, "features"):
+        """Reject the columns with large numbers for which the ``public`` test rows give no scale."""
+        is_fitted = self.encoding is None and (self.scaling or self._default_scaling(inputs)) == "features"
+        if not (public and is_fitted and FIT.get().is_new):
             return
+        names = []
         for feature, train, test in zip(inputs.features, *values, strict=True):
-            if feature.kind == "number" and len(np.unique(test[public])) == 1 and np.abs(train).max() > 1:
-                table.warn(
-                    f"column {shown(feature.name)} is not scaled, because the public test rows have only one value or "
-                    f"none; add test rows with others, or {table.leave_out(feature.name)}"
-                )
+            parts = (each.reshape(len(each), -1) for each in (train, test[public]))
+            if feature.kind != "category" and lacks_scale(*parts).any():
+                names.append(feature.name)
+        if names:
+            setting = table.setting("exclude", dict.fromkeys(map(str, [*table.excluded, *names])))
+            raise ConfigError(
+                f"{table.where}: a private run cannot scale {listed(names)}, because its public test rows have only "
+                f"one value there, or none; add test rows with other values, or set {setting}"
+            )
 
     def _default_scaling(self, inputs: TableInputs) -> str:
         """Return ``images`` for pixels and for lists of whole numbers, such as tokens, and otherwise ``features``."""
