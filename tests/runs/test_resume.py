@@ -336,7 +336,7 @@ def test_resume_on_the_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     for wrong, expected in (
         (["resume", "nowhere"], "nowhere: does not exist"),
         (["resume", "."], "is not a run directory"),
-        (["resume", "run", "rounds=7"], "only pool, checkpoint, tracker and privacy.budget can"),
+        (["resume", "run", "rounds=7"], "only pool, checkpoint, tracker, data.charset and privacy.budget can"),
         (["resume"], "the following arguments are required: DIR"),
     ):
         assert main(wrong) == 2

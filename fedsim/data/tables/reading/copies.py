@@ -47,12 +47,12 @@ def check_pooled(tables: Sequence[Table], added: str) -> None:
     names = [each for each in tables[0].frame.columns if each != added and _is_compared(each, tables)]
     if not names:
         return
-    files = {}
+    files: dict[str, NDArray[np.uint64]] = {}
     for table in tables:
         hashes = _row_hashes(table, names)
         files |= {file: hashes[rows] for file, rows in zip(table.files, table.rows_by_file(), strict=True)}
     largest = max(tables[0].files, key=lambda each: len(files[each]))
-    pooled = Counter(files.pop(largest).tolist())
+    pooled: Counter[int] = Counter(files.pop(largest).tolist())
     rest, repeated = pooled.copy(), []
     for file, hashes in files.items():
         if int(hashes[0]) not in pooled:
