@@ -1,10 +1,12 @@
 """Choices that contradict a preset, and rows of a study that have the same settings."""
 
+import shlex
 from pathlib import Path
 
 import pytest
 
 import fedsim
+from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import Composer, compose_run
 from fedsim.core.messages.repeats import run_warnings
 from fedsim.studies.definition.base_files import with_bases
@@ -102,3 +104,17 @@ def test_the_remedy_for_a_rejected_choice_keeps_the_rest_of_the_preset(choice):
     original, _ = compose_run(["strategy=diloco"], Path.cwd())
     meant, _ = compose_run(str(error.value).partition("; take ")[2].split(), Path.cwd())
     assert [key for key in original if original[key] != meant[key]] == [choice.partition("=")[0]]
+
+
+@pytest.mark.parametrize("preset", ["diloco", "async_diloco"])
+@pytest.mark.parametrize(
+    ("choice", "rate", "keeps_state"),
+    [("sgd", 0.1, False), ("nesterov", 0.01, True), ("torch optimizer.make=torch.optim.RMSprop", 0.01, False)],
+)
+def test_the_remedy_for_another_optimizer_has_its_rate_and_can_be_built(preset, choice, rate, keeps_state):
+    name, *more = choice.split()
+    with pytest.raises(fedsim.ConfigError, match="; take ") as error:
+        compose_run([f"strategy={preset}", f"optimizer={name}", *more], Path.cwd())
+    remedy = shlex.split(str(error.value).partition("; take ")[2])
+    rule = Assembly(*compose_run([*remedy, *more], Path.cwd())).strategy.jobs["train"]
+    assert (rule.lr, rule.keep_optimizer, rule.steps) == (rate, keeps_state, 500)
