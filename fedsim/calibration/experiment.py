@@ -12,7 +12,7 @@ from omegaconf import OmegaConf
 
 from fedsim.calibration.devices import SERVER_KEYS, Calibration
 from fedsim.configuration.choices import CONFIG_FOLDER, default_name, load_choice
-from fedsim.optimizers.base import SGD_RATE
+from fedsim.optimizers.base import SGD_RATE, rate_with_momentum
 from fedsim.runs import Run, preset_values
 from fedsim.runs.trust import foreign_code
 
@@ -97,7 +97,7 @@ def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[
     if (
         choices.get("optimizer") == "sgd"
         and choices.get("model") != "huggingface"
-        and run.setting("local.lr") == SGD_RATE
+        and run.setting("local.lr") == rate_with_momentum(SGD_RATE, run.setting("local.momentum"))
     ):
         workload.skipped.append("local.lr")  # so that other methods keep their own
     for group in (*_GROUPS, "local"):

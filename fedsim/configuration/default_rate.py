@@ -11,6 +11,7 @@ from fedsim.configuration.choices import AUTO, is_ours, without_replaced_default
 from fedsim.configuration.constructors import build, locate, not_accepted, parameters
 from fedsim.configuration.resolving import choice_names, resolved
 from fedsim.configuration.stated import stated_in
+from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import ConfigError
 from fedsim.optimizers.base import SGD_RATE, Optimizer
 from fedsim.runs import preset_values
@@ -35,7 +36,7 @@ def fill_in_rate(config: DictConfig, given: Mapping[str, Any]) -> bool:
         with open_dict(config):
             del config.local["lr"]
         return False
-    return rate is not SGD_RATE or has_own_defaults(_class_of(values, "strategy"))
+    return rate is not SGD_RATE or "local.momentum" in given or has_own_defaults(_class_of(values, "strategy"))
 
 
 def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given: Mapping[str, Any]) -> float | None:
@@ -52,7 +53,9 @@ def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given
     if "optimizer" in parameters(config["local"]["_target_"], "local._target_"):
         optimizer = build(without_replaced_defaults(config["optimizer"], "optimizer", choices), "optimizer", Optimizer)
     stated = {f"strategy.{name}": each for name, each in stated_in(config["strategy"]).items() if name != "_target_"}
-    return default_rate(strategy, {**stated, **given}, optimizer, _class_of(config, "model"), config.get("model", {}))
+    momentum = parse_scalar(config["local"].get("momentum"))
+    model = _class_of(config, "model")
+    return default_rate(strategy, {**stated, **given}, optimizer, momentum, model, config.get("model", {}))
 
 
 def _replaces_optimizer_of_preset(given: Mapping[str, Any], choices: Mapping[str, str]) -> bool:

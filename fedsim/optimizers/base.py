@@ -21,6 +21,13 @@ Memory = dict[str, Tensor]
 """The tensors ``[n, ...]`` that an optimizer keeps from one step to the next, by name. Each client has a row."""
 
 
+def rate_with_momentum(rate: float, momentum: Any) -> float:
+    """Return a default rate times ``1 - momentum``, because momentum makes the steps longer by the inverse factor."""
+    if not (isinstance(momentum, (float, int)) and 0 < momentum < 1):  # the local rule rejects a wrong value
+        return rate
+    return float(f"{rate * (1 - momentum):.12g}")  # 0.01, and not 0.009999999999999998
+
+
 class LayerInputs(NamedTuple):
     """The position of a linear layer ``W x + b`` in the parameter vector, and the layer's mean input over a batch."""
 

@@ -62,6 +62,12 @@ PRETRAINED = "model=huggingface model.name=x"
         ("strategy=hyperfl", 0.02),
         ("strategy=hyperfl optimizer=adam", 0.001),
         ("strategy=diloco optimizer=adamw", 0.0004),
+        ("local.momentum=0.9", 0.01),
+        ("local.momentum=0.5 local=sam", 0.05),
+        ("local.momentum=0.9 local.lr=0.1", 0.1),
+        ("local.momentum=0.9 strategy=fedamd", 0.001),
+        ("strategy=dfedavgm", 0.01),
+        (f"{PRETRAINED} local.momentum=0.9", 0.001),
         (PRETRAINED, 0.01),
         (f"{PRETRAINED} optimizer=adam", 0.00005),
         (f"{PRETRAINED} strategy=async_fedavg", 0.0003),
@@ -81,6 +87,8 @@ def test_each_run_of_a_sweep_gets_the_rate_for_its_numbers():
     composer = Composer()
     runs = [composer.settings(["strategy=flora", f"strategy.alpha={alpha}"]) for alpha in (8, 16, 64)]
     assert [each.values["local"]["lr"] for each in runs] == [0.1, 0.1, 0.0063]
+    runs = [composer.settings([f"local.momentum={momentum}"]) for momentum in (0.0, 0.5, 0.9)]
+    assert [each.values["local"]["lr"] for each in runs] == [0.1, 0.05, 0.01]
 
 
 @pytest.mark.parametrize(
@@ -92,6 +100,12 @@ def test_each_run_of_a_sweep_gets_the_rate_for_its_numbers():
         (lambda: FedAvg(LocalSGD(optimizer=AdamW()).replace(optimizer=Optimizer())), 0.1),
         (lambda: FedAvg(dataclasses.replace(LocalSGD(), optimizer=Nesterov())), 0.01),
         (lambda: FedAvg(LocalSGD(optimizer=TorchOptimizer(torch.optim.Adadelta))), 1.0),
+        (lambda: FedAvg(LocalSGD(momentum=0.9)), 0.01),
+        (lambda: FedAvg(LocalSGD(lr=0.1, momentum=0.9)), 0.1),
+        (lambda: FedAvg(LocalSGD(momentum=0.9).replace(momentum=0.5)), 0.05),
+        (lambda: FedAvg(LocalSGD(momentum=0.9).replace(momentum=0, optimizer=AdamW())), 0.001),
+        (lambda: FedAvg(LocalSGD(lr=0.01, momentum=0.9).replace(momentum=0.5)), 0.01),
+        (lambda: AsyncFedAvg(LocalSGD(momentum=0.9)), 0.00003),
         (FedAMD, 0.01),
         (lambda: copy.deepcopy(FedAMD(fedsim.SAM(steps=2, schedule=Schedule(warmup=3)), period=2)), 0.01),
         (lambda: FedAMD(LocalSGD(lr=0.1)), 0.1),
@@ -117,6 +131,23 @@ def test_the_rate_in_python_with_a_given_problem(make, rate):
 def test_a_pretrained_model_has_its_rate_in_python(strategy, settings, rate):
     apply_default_rate(strategy, fedsim.Classification(model=HuggingFace("x", **settings)))
     assert {rule.lr for rule in strategy.jobs.values()} == {rate}
+
+
+def test_a_rule_shows_its_lowered_rate_before_the_run_and_stays_the_strategys():
+    strategy = FedAvg(rule := LocalSGD(momentum=0.9))
+    assert rule.lr == 0.01
+    apply_default_rate(strategy, fedsim.Quadratic())
+    assert strategy.jobs["train"] is rule
+
+
+def test_a_method_that_brings_its_momentum_keeps_its_rate():
+    class Heavy(FedAvg):
+        @classmethod
+        def own_defaults(cls, given):
+            return {"local.lr": 0.02, "local.momentum": 0.9}
+
+    apply_default_rate(strategy := Heavy(LocalSGD(momentum=0.9)), fedsim.Quadratic())
+    assert strategy.jobs["train"].lr == 0.02
 
 
 def make_adam(model, lr):

@@ -16,6 +16,7 @@ from fedsim.client.sgd import has_default_rate
 from fedsim.core.settings.arguments import Calls
 from fedsim.core.user_code.introspection import attributes_of
 from fedsim.optimizers import Optimizer
+from fedsim.optimizers.base import rate_with_momentum
 from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem
 from fedsim.strategy import Strategy
@@ -51,7 +52,9 @@ def apply_default_rate(strategy: Strategy, problem: Problem, stored: float | Non
     for job, rule in list(strategy.jobs.items()):
         if has_default_rate(rule) and getattr(problem, "trains", True):
             given = _given_settings(strategy) if has_own_defaults(type(strategy)) else {}
-            rate = stored or default_rate(type(strategy), given, rule.optimizer, type(model), attributes_of(model))
+            rate = stored or default_rate(
+                type(strategy), given, rule.optimizer, rule.momentum, type(model), attributes_of(model)
+            )
             if rate is not None and (stored is not None or rate != rule.lr):
                 strategy.jobs[job] = rule.replace(lr=rate)
                 _note_rate(strategy, job, rate)
@@ -66,7 +69,12 @@ def _note_rate(strategy: Strategy, job: str, rate: float) -> None:
 
 
 def default_rate(
-    strategy: Any, given: Mapping[str, Any], optimizer: Optimizer, model: Any, of_model: Mapping[str, Any]
+    strategy: Any,
+    given: Mapping[str, Any],
+    optimizer: Optimizer,
+    momentum: Any,
+    model: Any,
+    of_model: Mapping[str, Any],
 ) -> float | None:
     """Return the learning rate of a run that states none: the method's, the pretrained model's or the optimizer's.
 
@@ -74,6 +82,7 @@ def default_rate(
         strategy: the class of the strategy. Its own rate is meant for SGD.
         given: the argument of its :meth:`Strategy.own_defaults`.
         optimizer: the optimizer of the local steps.
+        momentum: the setting ``local.momentum``. It lowers each rate, unless the method states both together.
         model: the class of the model.
         of_model: the settings of the model by name.
 
@@ -81,12 +90,17 @@ def default_rate(
         None if only the optimizer's function can tell; see :func:`fedsim.optimizers.from_torch.try_steps`.
     """
     own_defaults = getattr(strategy, "own_defaults", Strategy.own_defaults)  # a function may make the strategy
-    if type(optimizer) is Optimizer and (own := own_defaults(given).get("local.lr")) is not None:
-        return float(own)
+    own = own_defaults(given)
+    if type(optimizer) is Optimizer and own.get("local.lr") is not None:
+        if momentum == own.get("local.momentum"):
+            return float(own["local.lr"])
+        return rate_with_momentum(float(own["local.lr"]), momentum)
     if hasattr(model, "pretrained_rate"):
         has_adapters = "model.train" in own_defaults({**given, "model": "huggingface"})
-        return float(model.pretrained_rate(optimizer, of_model, has_adapters))
-    return optimizer.default_lr
+        return rate_with_momentum(float(model.pretrained_rate(optimizer, of_model, has_adapters)), momentum)
+    if optimizer.default_lr is None:
+        return None
+    return rate_with_momentum(optimizer.default_lr, momentum)
 
 
 def has_own_defaults(kind: Any) -> bool:
