@@ -216,6 +216,7 @@ def _train_with_state(
     seconds = time.perf_counter() - began
     if result.error is not None:
         raise result.error
+    result.check_steps(rule)
     store.put_pending(request.task, result.state)
     payload, channel = result.payload, learner.channel
     if channel.handles_updates:

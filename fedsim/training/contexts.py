@@ -65,8 +65,8 @@ class StackContext(Context):
     """``[n, b]``: the running statistics (of batch normalisation) in each client's model; None if it has none."""
     full_pass_statistics: Tensor | None = None
     """``[n, b]``: the statistics after the first gradient over all examples. They count if the rule makes no steps."""
-    has_raised_steps = False
-    """Whether the rule has set ``steps`` to more than the task has batches for."""
+    raised_steps: float | None = None
+    """The ``steps`` that the rule has set for the first task, if these are more than it has batches for."""
     counter: PassCounter | None = None
     """Counts the passes of a rule that does not declare them."""
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
@@ -136,7 +136,8 @@ class StackContext(Context):
 
     def _set_made_steps(self, made: int) -> None:
         """Replace the number that the rule has put into ``steps``, which may be too large, too small or a fraction."""
-        self.has_raised_steps |= bool(self.steps[0] > self._stack_batches.steps[0] > 0)
+        if self.steps[0] > self._stack_batches.steps[0] > 0:
+            self.raised_steps = float(self.steps[0])
         self.steps = np.array([made, *self.steps[1:]], dtype=np.int64)
 
     @property

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedsim.client.numbers import Numbers
 from fedsim.client.passes import Passes
-from fedsim.core.errors import TaskError
+from fedsim.core.errors import ConfigError, TaskError
 
 
 @dataclass(slots=True)
@@ -86,6 +86,17 @@ class TaskResult:
     """The :mod:`~fedsim.core.records.special_cases` that the trainer has met."""
     passes: Passes | None = field(default=None, kw_only=True)
     """The passes of the model that the rule has requested; None if they were not counted."""
+    raised_steps: float | None = field(default=None, kw_only=True)
+    """The rule's ``ctx.steps``, if it has raised them. They were not made, so the run must not use the update."""
+
+    def check_steps(self, rule: object) -> None:
+        """Raise a :class:`ConfigError` if the local rule has asked for more steps than the task has."""
+        if self.raised_steps is not None:
+            raise ConfigError(
+                f"local: {type(rule).__name__} has raised ctx.steps from {self.steps} to {self.raised_steps:g}, which "
+                "adds no steps; set local.steps to the largest number, and only lower ctx.steps, as with np.minimum "
+                "and trains_at_dispatch = True"
+            )
 
 
 def out_of_memory_message(tasks: int) -> str:

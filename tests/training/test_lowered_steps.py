@@ -43,7 +43,6 @@ def test_every_path_follows_the_rule(path, kind, momentum, monkeypatch, caplog):
     given = simulate(kind(fedsim.LocalSGD(steps=[0, 1, 2, 3, 3], momentum=momentum)), path)
     torch.testing.assert_close(lowered.model, given.model)
     assert work(lowered) == work(given)
-    assert "raised" not in caplog.text
     assert lowered.summary["time"] == given.summary["time"]
 
 
@@ -54,8 +53,8 @@ def test_lowered_steps_need_the_declaration(path):
 
 
 @pytest.mark.parametrize("path", ["compiled", "stacks"])
-@pytest.mark.parametrize(("wanted", "made"), [(9, 3), (1.5, 2), (-1, 0)])
-def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
+@pytest.mark.parametrize(("wanted", "made"), [(3, 3), (1.5, 2), (-1, 0)])
+def test_other_numbers_are_logged_as_they_were_made(wanted, made, path):
     class Setting(DeclaredTired):
         def begin(self, ctx):
             ctx.steps = wanted
@@ -63,7 +62,27 @@ def test_other_numbers_are_logged_as_they_were_made(wanted, made, path, caplog):
     run, given = simulate(FedAvg(Setting(steps=3)), path), simulate(FedAvg(fedsim.LocalSGD(steps=made)), path)
     torch.testing.assert_close(run.model, given.model)
     assert work(run) == work(given)
-    assert ("has raised ctx.steps" in caplog.text) == (wanted == 9)
+
+
+@pytest.mark.parametrize("path", ["compiled", "stacks"])
+@pytest.mark.parametrize("base", [fedsim.LocalSGD, DeclaredTired])
+@pytest.mark.parametrize("client", range(0, 5, 2))
+def test_raised_steps_stop_the_run(client, base, path):
+    class Eager(base):
+        def begin(self, ctx):
+            ctx.steps = ctx.steps + 6 * (ctx.clients == client)
+
+    with pytest.raises(fedsim.ConfigError, match=r"Eager has raised ctx\.steps from 3 to 9, .* set local\.steps"):
+        simulate(FedAvg(Eager(steps=3)), path)
+
+
+def test_the_shortened_tasks_of_an_estimate_do_not_count_as_raised(monkeypatch):
+    class Fixed(DeclaredTired):
+        def begin(self, ctx):
+            ctx.steps = 30
+
+    monkeypatch.setattr("fedsim.runs.estimates.step_times.StepTimes.share_of", lambda *_: 0.1)
+    fedsim.simulate(FedAvg(Fixed(steps=40)), fedsim.Quadratic(), stop=fedsim.Stop(rounds=2), clients=2, estimate=True)
 
 
 def test_a_step_that_has_begun_counts():
@@ -84,7 +103,7 @@ def test_a_method_that_needs_durations_names_the_declaration():
 
 
 @pytest.mark.usefixtures("cluster", "no_task_is_short")
-def test_on_ray_also_with_the_warning_of_a_worker(monkeypatch, caplog):
+def test_on_ray_steps_are_lowered_and_not_raised(monkeypatch):
     from fedsim.pool.ray import RayPool
 
     class ByClient(DeclaredTired):
@@ -92,6 +111,7 @@ def test_on_ray_also_with_the_warning_of_a_worker(monkeypatch, caplog):
             ctx.steps = ctx.clients
 
     monkeypatch.setitem(PATHS, "ray", (nn.ReLU, {"pool": lambda: RayPool(1)}))
-    run = simulate(FedAvg(ByClient(steps=3)), "ray")
-    assert caplog.text.count("has raised ctx.steps") == 1
+    with pytest.raises(fedsim.ConfigError, match=r"ByClient has raised ctx\.steps from 3 to 4"):
+        simulate(FedAvg(ByClient(steps=3)), "ray")
+    run = simulate(FedAvg(DeclaredTired(steps=3)), "ray")
     assert run.manifest["model_sha256"] == simulate(FedAvg(DeclaredTired(steps=3))).manifest["model_sha256"]

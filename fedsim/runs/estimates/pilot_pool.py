@@ -163,6 +163,8 @@ class PilotPool(Pool):
 def _fits(result: TaskResult, spec: Mapping[str, TensorSpec]) -> bool:
     """Return whether a task has succeeded, and uploads the tensors that the server expects."""
     shapes = {name: tuple(each.shape) for name, each in result.payload.items()}
+    if result.raised_steps is not None:  # the rule may only have set the steps of the whole task
+        return False
     return result.error is None and shapes == {name: each.shape for name, each in spec.items()}
 
 

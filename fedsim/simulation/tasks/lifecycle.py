@@ -457,6 +457,7 @@ class Lifecycle:
         if result.error is not None:
             self._fail(task, result.error)
             return
+        result.check_steps(sim.strategy.jobs[task.arguments.job])
         task.end_event = None
         task.status = ARRIVED
         self._release_client(task)
