@@ -336,7 +336,7 @@ class FedCompass(Strategy):
         self.compass = Compass(min_steps, max_steps, latest_factor, speed_momentum, join_factor, first_steps)
         self.first_steps = first_steps
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
-        self.alpha = check_number("server_lr", server_lr, above=0)
+        self.server_lr = check_number("server_lr", server_lr, above=0)
         self.staleness_weight = StalenessWeight(staleness, staleness_a, staleness_b)
         self.stale_updates = check_choice("stale_updates", stale_updates, ("discount", "amplify"))
         self.normalise = check_bool("normalise", normalise)
@@ -414,7 +414,7 @@ class FedCompass(Strategy):
     @override
     def hint_after_run(self, fed: Federation) -> str | None:
         is_default = (
-            self.alpha == ALPHA and self.stale_updates == "discount" and self.staleness_weight.law != "constant"
+            self.server_lr == ALPHA and self.stale_updates == "discount" and self.staleness_weight.law != "constant"
         )
         if not is_default or (budget := suggested_time_limit(fed)) is None:
             return None
@@ -426,7 +426,7 @@ class FedCompass(Strategy):
     def _weight(self, fed: Federation, reply: Reply) -> float:
         """Return c_i = alpha s(u_i) p_i for the present staleness of an update."""
         s = self.staleness_weight(fed.staleness(reply))
-        return float(self.alpha * (s if self.stale_updates == "discount" else 1 / s) * self.p[reply.client])
+        return float(self.server_lr * (s if self.stale_updates == "discount" else 1 / s) * self.p[reply.client])
 
     def _aggregate(self, fed: Federation, group: int) -> None:
         """Publish x <- x + B_g + B, and give the clients of the group their next tasks."""

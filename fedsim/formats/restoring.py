@@ -16,6 +16,7 @@ from typing_extensions import override
 from fedsim.client.numbers import is_admm
 from fedsim.communication.privacy import Accountant
 from fedsim.core.records.special_cases import LARGER_ROUND
+from fedsim.core.settings.descriptions import dotted_name
 from fedsim.formats.deployments import upgrade_server_state
 from fedsim.problems.sharing import declared_last
 from fedsim.simulation.accounts.privacy_accounts import exceeds_budget
@@ -52,6 +53,7 @@ def restoring(sim: Simulation, state: dict[str, Any]) -> Iterator[None]:
     upgrade_server_state(state)
     _add_entries(sim, state)
     _rename_terms(sim.strategy, state["strategy"])
+    _rename_compass_rate(sim.strategy, state["strategy"])
     if is_before_0_8:
         _add_last_penalty(sim, tasks)
     yield
@@ -107,6 +109,13 @@ def _rename_terms(strategy: Strategy, saved: dict[str, Any]) -> None:
         terms = saved.get(old, saved.get("_terms"))
         if isinstance(terms, ClientTerms) and new in members:
             saved.setdefault(new, terms)
+
+
+def _rename_compass_rate(strategy: Strategy, saved: dict[str, Any]) -> None:
+    """Until 0.14.0, FedCompass computed with ``alpha``, which a subclass may have changed during the run."""
+    is_compass = "fedsim.strategies.fedcompass.FedCompass" in map(dotted_name, type(strategy).__mro__)
+    if is_compass and "alpha" in saved:
+        saved.setdefault("server_lr", saved["alpha"])
 
 
 def _add_last_penalty(sim: Simulation, tasks: dict[str, Any]) -> None:

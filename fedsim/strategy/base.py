@@ -245,7 +245,9 @@ class Strategy(Overridable, Recorded):
             found |= dict.fromkeys((*of_server, "compute.server_gflops", *of_edges), "without a server")
         for rule in self.jobs.values():
             found |= rule.unused_settings()
-        return found | self.server.unused_settings()
+        if hasattr(self.server, "unused_settings"):  # a plain function has no settings
+            found |= self.server.unused_settings()
+        return found
 
     # ---- event handlers, in the order in which they are called within one instant --------------------
 

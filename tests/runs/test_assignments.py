@@ -12,6 +12,7 @@ from fedsim.devices.availability import Bernoulli
 from fedsim.devices.compute import ConstantCompute, UniformCompute
 from fedsim.devices.network import ConstantNetwork
 from fedsim.optimizers import AdamW, RefinedDecay, StepDecay
+from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.fedadmm import FedADMM
 from fedsim.strategies.fedasync import FedAsync
 from fedsim.strategies.fedau import KnownProbability
@@ -59,6 +60,7 @@ def assigned(kind, settings):
         (FedAvg, {"aggregator": Median(), "weighting": "uniform"}),
         (FedBuff, {"buffer_size": 2}),
         (FedAsync, {"alpha": 0.3}),
+        (FedCompass, {"server_lr": 0.5}),
         (FedExP, {"server_lr": 9.0}),
         (fedsim.LocalSGD, {"lr": 0.01, "momentum": 0.5}),
         (fedsim.Quadratic, {"noise": 0.5}),
@@ -105,26 +107,53 @@ def test_an_assigned_value_is_checked_like_an_argument(kind, name, value):
         outcome(assigned(kind, {name: value}))
 
 
-def test_a_subclass_may_assign_in_its_constructor(caplog):
+def test_a_subclass_may_assign_in_its_constructor():
     class Own(Scaffold):
         def __init__(self, option):
             super().__init__(option="I")
             self.local, self.option, self.server_lr = self.jobs["train"], option, 0.5
 
     assert outcome(Own("I")) == outcome(Scaffold(option="I", server_lr=0.5))
-    assert "was assigned" not in caplog.text
-    outcome(Own("II"))
-    assert "strategy.option: was assigned" in caplog.text
+    with pytest.raises(fedsim.ConfigError, match=r"strategy\.option: was assigned, .* rename an attribute of your own"):
+        outcome(Own("II"))
 
 
-def test_a_subclass_may_use_the_name_of_a_setting_for_something_else(caplog):
+@pytest.mark.parametrize("local", [None, fedsim.LocalSGD(lr=0.05)])
+def test_a_subclass_may_keep_the_rule_from_which_it_derives_its_own(local):
+    class Proximal(FedAvg):
+        def __init__(self, local):
+            super().__init__((local or fedsim.LocalSGD()).replace(prox=0.5))
+            self.local = local
+
+    assert outcome(Proximal(local)) == outcome(FedAvg(fedsim.LocalSGD(lr=0.05 if local else 0.1, prox=0.5)))
+
+
+def test_a_subclass_must_pass_its_rule_on():
+    class Forgetful(FedAvg):
+        def __init__(self, local):
+            super().__init__()
+            self.local = local
+
+    with pytest.raises(fedsim.ConfigError, match=r"strategy\.local: was assigned"):
+        outcome(Forgetful(fedsim.LocalSGD(lr=0.05)))
+
+
+def test_a_kept_rule_is_no_assignment_if_the_method_has_its_own_rate():
+    class Keeping(AsyncFedAvg):
+        def __init__(self):
+            super().__init__()
+            self.local = self.jobs["train"]
+
+    assert outcome(Keeping()) == outcome(AsyncFedAvg())
+
+
+def test_a_subclass_may_use_the_name_of_a_setting_for_something_else():
     class Logging(FedBuff):
         def __init__(self):
             super().__init__()
             self.staleness = []
 
     assert outcome(Logging()) == outcome(FedBuff())
-    assert "was assigned" not in caplog.text
 
 
 def test_a_part_may_be_changed_between_runs():

@@ -17,7 +17,7 @@ METHODS = {
     "fedavg": ("FedAvg", "step = self.server_lr *", "step = 0.5 *"),
     "fedbuff": ("FedBuff", "self.server(self.server_lr * step)", "self.server(0.5 * step)"),
     "fedau": ("FedAU", "self.server(self.server_lr * step)", "self.server(0.5 * step)"),
-    "fedcompass": ("FedCompass", "float(self.alpha *", "float(0.5 *"),
+    "fedcompass": ("FedCompass", "float(self.server_lr *", "float(0.5 *"),
     "afa": ("AfaCd", "-self.rate_of_server_step(fed) *", "-0.1 *"),
     "scaffold_m": ("ScaffoldMomentum", 'ctx.state["control"]', '(0.5 * ctx.state["control"])'),
     "fedadmm": ("FedADMM", 'ctx.state["dual"]', '(0.5 * ctx.state["dual"])'),

@@ -270,12 +270,3 @@ def test_running_statistics_need_weights_to_travel_with():
 def test_a_model_without_features_is_named():
     with pytest.raises(fedsim.ConfigError, match=r"^model\.models\.1: strategy\.layer"):
         simulate(FedProto(), problem([small, lambda: nn.Linear(8, CLASSES)]))
-
-
-def test_a_strategy_whose_own_rate_is_replaced_gets_a_warning(caplog):
-    simulate(FedProto(), problem())
-    assert "FedProto.rate" not in caplog.text
-    strategy = FedProto()
-    strategy.rate = 0.5
-    simulate(strategy, problem())
-    assert "FedProto.rate: each round sets it" in caplog.text

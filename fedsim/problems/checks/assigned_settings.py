@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.settings.arguments import has_own_constructor
+from fedsim.core.errors import ConfigError
 from fedsim.core.user_code.introspection import is_fedsim
-from fedsim.problems.scoring.metric_columns import first_target
 
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")
 _OTHERS = (
@@ -18,7 +16,7 @@ _OF_PERSONAL_MODELS = ("private", "buffers")
 
 def constructor_settings(problem: Any) -> dict[str, Any]:
     """Return the present values of the settings that the constructor applies."""
-    values = {name: vars(problem).get(name) for name in (*_OF_THE_LOSS, *_OTHERS, *_OF_PERSONAL_MODELS, "better")}
+    values = {name: vars(problem).get(name) for name in (*_OF_THE_LOSS, *_OTHERS, *_OF_PERSONAL_MODELS)}
     values |= {name: each.copy() for name, each in values.items() if isinstance(each, (list, dict))}
     return {name: None if each is False else each for name, each in values.items()}
 
@@ -31,12 +29,12 @@ def check_assignments(problem: Any, has_own_loss: bool) -> None:
         names -= _in_effect(problem, has_own_loss)
     shares = {"test": problem.client_test, "validation": problem.client_validation}
     unheld = {f"client_{part}" for part, share in shares.items() if share and part not in problem.client_parts}
-    for name in sorted(names | unheld):
+    if rejected := names | unheld:
+        name = min(rejected)
         line = f"problem.{name}: was assigned, but only the constructor applies it; make a new problem with {name}=..."
-        would_leak = name in unheld and not problem.client_parts  # clients would train on their held-out examples
-        if would_leak or not has_own_constructor(type(problem)):  # which may use the name for something else
-            raise ConfigError(line)
-        warn_once(line)
+        if not is_fedsim(type(problem).__module__):
+            line += ", or rename an attribute of your own"
+        raise ConfigError(line)
 
 
 def _in_effect(problem: Any, has_own_loss: bool) -> set[str]:
@@ -51,8 +49,6 @@ def _in_effect(problem: Any, has_own_loss: bool) -> set[str]:
     is_personal = problem.private != "none" or problem.buffers == "local"
     if is_personal == problem._has_personal_models or (problem.client_test and not problem.validation):
         names.update(_OF_PERSONAL_MODELS)
-    if problem._derived_target is None or problem.target_metric == first_target(problem):
-        names.add("better")
     return names
 
 

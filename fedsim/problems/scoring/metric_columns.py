@@ -43,7 +43,7 @@ def take_entries(problem: Any, entries: Mapping[str, list[str]]) -> None:
         problem._stated_directions()
     except ConfigError as error:
         raise ConfigError(f"problem.{error}") from None
-    if entries and (derived := problem._derived_target):
+    if derived := problem._derived_target:  # `better` may have been assigned, too
         problem._derived_target = first_target(problem)
         if problem.target_metric == derived:
             problem.target_metric = problem._derived_target

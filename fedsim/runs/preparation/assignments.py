@@ -9,8 +9,8 @@ from __future__ import annotations
 import copy
 from typing import Any
 
-from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.settings.arguments import Calls, Recorded, described, has_own_constructor, own_attributes
+from fedsim.core.errors import ConfigError
+from fedsim.core.settings.arguments import Calls, Recorded, described, own_attributes
 from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.parts import PARTS, find, sections
@@ -33,15 +33,15 @@ def check_assignments(run: Any) -> None:
                     setattr(part, name, copy.deepcopy(value))  # as the constructor does: its state belongs to one run
                 if not _takes_effect(part, name, assigned):
                     line = f"{key}.{name}: was assigned, but only the constructor applies it; pass {name}=... to it"
-                    if not has_own_constructor(type(part)):
-                        raise ConfigError(line)
-                    warn_once(f"{line}, or rename an attribute of your own")
+                    if not is_fedsim(type(part).__module__):
+                        line += ", or rename an attribute of your own"
+                    raise ConfigError(line)
 
 
 def _takes_effect(part: Any, name: str, assigned: dict[str, Any]) -> bool:
     """Return whether one of the assignments to a part takes effect; True if unknown."""
     calls, value = Calls.of(part), assigned[name]
-    if name == "local" and value is getattr(part, "jobs", {}).get("train"):
+    if name == "local" and _is_kept_rule(part, value):
         return True
     if name == "aggregator" and not isinstance(value, Recorded):  # a function works, unlike in the constructor
         return True
@@ -61,6 +61,16 @@ def _takes_effect(part: Any, name: str, assigned: dict[str, Any]) -> bool:
             raise
         return True
     return hasattr(new, name) and not _is_outdated(part, old, new)  # a constructor may only pass a setting on
+
+
+def _is_kept_rule(strategy: Any, rule: Any) -> bool:
+    """Return whether an attribute ``local`` is the rule that trains, or the argument from which it was derived."""
+    calls = Calls.of(strategy)
+    if rule is None or rule is getattr(strategy, "jobs", {}).get("train"):
+        return True
+    if described(rule) == calls.left.get("jobs", {}).get("train"):  # the run has since given a copy its default rate
+        return True
+    return calls.ours["local"] is not None and calls.argument_with(rule) is not None
 
 
 def _is_outdated(present: Any, old: Any, new: Any) -> bool:

@@ -5,7 +5,7 @@
   the call stops the run, also with a user's subclass of ``PrivateMean``.
 - The first new model must follow a call of the server optimizer. So a warm-up without it gets a warning, too.
 - A synchronous ``aggregate`` may reject an update, unless the server adds noise or has already summed it.
-- A subclass must not reuse an attribute of its method, such as ``alpha`` in FedCompass. Copies of whole files may.
+- A setting that changes during the run must be the number that the method computes with.
 
 Plain functions, and other aggregators and optimizers with a ``__call__`` of the user's, are not checked.
 """
@@ -26,6 +26,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.settings.arguments import Calls
 from fedsim.core.settings.descriptions import dotted_name
+from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.core.vectors import SUMMAND_REMEDY, Layout, Summand, SummandError, same_values
 from fedsim.federation import Reply
 from fedsim.simulation.checks.method_attributes import attributes_by_base
@@ -38,33 +39,23 @@ class StrategyChecks:
     """The checks of one strategy, which has not started yet."""
 
     def __init__(self, strategy: Strategy) -> None:
-        self._attributes = attributes_by_base(strategy)
-        self._acts_through = [pair for each in self._attributes.values() for pair in each.acts_through]
+        attributes = attributes_by_base(strategy).values()
+        self._acts_through = [pair for each in attributes for pair in each.acts_through]
         calls = Calls.of(strategy)
         passed_on = sorted(calls.ours.keys() - calls.left.keys() - {*dir(LocalSGD)})
+        if is_fedsim(type(strategy).__module__) and "local" in calls.ours and "lr" not in calls.ours:
+            passed_on.append("lr")  # an observer may assign it to the strategy
         self._acts_through += [(name, f"jobs.train.{name}") for name in passed_on]
         # A rule's number may have been assigned before the run, so it is compared with what the constructor has left.
         paths = [path for pair in self._acts_through for path in pair]
         self._first = {path: _number_at(calls.left if "." in path else strategy, path) for path in paths}
-        self._scales_state = [pair for each in self._attributes.values() for pair in each.scales_state]
+        self._scales_state = [pair for each in attributes for pair in each.scales_state]
         self._at_start = {path: _number_at(strategy, path) for path, _ in self._scales_state}
         self._round = -1
         self._server_calls: Counter[str] | None = CALLS_BY_CLASS.copy()
         """The calls of server optimizers before the run; None after the first model."""
         self.aggregator: Mean | None = None
         """The strategy's aggregator after its start, or at its last model."""
-
-    def before_start(self, sim: RunState) -> None:
-        """Warn of a subclass's attributes whose names the method uses for something else."""
-        strategy = sim.strategy
-        for owner, attributes in self._attributes.items():
-            for name in attributes.state:
-                if value := _number_at(strategy, name):
-                    sim.announce(
-                        f"{type(strategy).__name__}.{name}={value}: {owner.__name__} uses this name for something "
-                        "else; rename your attribute",
-                        f"the attribute {name}",
-                    )
 
     def before_publishing(self, sim: RunState, model: Tensor) -> None:
         """Check that the aggregator and the server optimizer were called, and that changed settings have an effect.

@@ -21,7 +21,7 @@ def remedy(strategy: Strategy, channel: Channel) -> str:
     takes_rule = not hasattr(strategy, "lr") or "local" in inspect.signature(type(strategy)).parameters
     if takes_rule and strategy.jobs and "local.lr" not in strategy.unused_settings():
         rates["local.lr"] = getattr(next(iter(strategy.jobs.values())), "lr", None)
-    arguments = settings_of(strategy)  # an attribute may have the paper's symbol, as FedCompass's alpha has
+    arguments = settings_of(strategy)  # an attribute may have the paper's symbol, such as alpha
     accepted = [name for name in STRATEGY_RATES if name in argument_defaults(type(strategy))]
     rates |= {f"strategy.{name}": getattr(strategy, name, arguments.get(name)) for name in accepted}
     if type(strategy.server) is not PlainStep:

@@ -163,14 +163,14 @@ def test_an_assigned_setting_has_its_effect_or_is_rejected(name, value):
         assert (difference(got.model, wanted.model), list(got.metrics)) == (0, list(wanted.metrics))
 
 
-def test_a_subclass_may_assign_a_setting_in_its_constructor(caplog):
+def test_a_subclass_must_pass_a_setting_to_the_constructor():
     class Own(Classification):
         def __init__(self, *given, **settings):
             super().__init__(*given, **settings)
             self.label_smoothing = 0.2
 
-    by_fedsim(problem_of(nn.Linear(3, 3), Own))
-    assert "problem.label_smoothing: was assigned" in caplog.text
+    with pytest.raises(ConfigError, match=r"problem\.label_smoothing: was assigned"):
+        by_fedsim(problem_of(nn.Linear(3, 3), Own))
 
 
 def test_an_assigned_share_of_client_tests_is_rejected():
@@ -180,7 +180,7 @@ def test_an_assigned_share_of_client_tests_is_rejected():
         by_fedsim(problem)
 
 
-@pytest.mark.parametrize(("name", "value"), [("private", "bias"), ("better", "smaller")])
+@pytest.mark.parametrize(("name", "value"), [("private", "bias")])
 @pytest.mark.parametrize("validation", [0, 0.2])
 def test_assigned_settings_that_decide_the_validation_are_rejected(name, value, validation):
     problem = Classification(PAIRS * 3, nn.Linear(3, 3), client_test=0.2, validation=validation)

@@ -14,7 +14,6 @@ from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.fedcompass import FedCompass
 from fedsim.strategies.fedfix import FedFix
 from fedsim.strategies.scaffold import Scaffold
-from fedsim.strategies.scaffold_m import ScaffoldMomentum
 
 
 @pytest.fixture
@@ -118,24 +117,19 @@ def test_the_log_names_an_override_with_its_cost_and_remedy(make, words, tmp_pat
     assert all(word in line for word in words)
 
 
-@pytest.mark.parametrize(
-    ("kind", "name"), [(FedCompass, "p"), (FedADMM, "theta"), (ScaffoldMomentum, "momentum"), (DFedAvg, "gossip_steps")]
-)
-def test_an_attribute_with_a_name_of_the_method_gets_a_warning(kind, name, caplog):
-    bits(kind())
-    assert not caplog.text
-    setattr(strategy := kind(), name, 1)
-    bits(strategy)
-    assert [f".{name}=1" in each for each in caplog.messages] == [True]
-
-
 def test_a_change_during_the_run_is_rejected_only_if_it_has_no_effect(caplog):
-    assert bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "alpha", 0.5)) == bits(
+    assert bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "server_lr", 0.5)) == bits(
         FedCompass(server_lr=0.5)
     )
     assert not caplog.text
-    with pytest.raises(fedsim.ConfigError, match=r"computes with self\.alpha=0\.9"):
-        bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "server_lr", 0.5))
+    with pytest.raises(fedsim.ConfigError, match=r"computes with self\.compass\.min_steps=20"):
+        bits(FedCompass(), observer=lambda sim: setattr(sim.strategy, "min_steps", 5))
+    with pytest.raises(fedsim.ConfigError, match=r'FedAvg\.lr=0\.5: .* self\.jobs\["train"\]\.lr=0\.1'):
+        bits(FedAvg(), observer=lambda sim: setattr(sim.strategy, "lr", 0.5))
+
+
+def test_a_function_is_a_server_optimizer():
+    assert bits(FedAvg(server=lambda step: 0.5 * step)) == bits(FedAvg(server_lr=0.5))
 
 
 def test_a_subclass_gets_a_warning_for_a_setting_that_only_its_rule_has(caplog):
