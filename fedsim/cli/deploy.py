@@ -51,6 +51,7 @@ from fedsim.flower.messages import LISTED, LOADER_KEY, WARNED, DeploymentConfig,
 from fedsim.flower.programs.expiry import valid_until, warn_of_expiry
 from fedsim.runs import Run, load
 from fedsim.runs.monitoring.introduction import next_command
+from fedsim.runs.monitoring.rejected_run import require_accepted_update
 from fedsim.runs.preparation.prepare import starting_model
 
 MAX_LOCAL_NODES = 64
@@ -359,3 +360,4 @@ def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path
     finished = load(out)
     print_wrapped(finished.describe())
     print(next_command(finished), file=sys.stderr)
+    require_accepted_update(finished)

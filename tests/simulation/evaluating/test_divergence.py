@@ -16,6 +16,7 @@ from support.written_runs import groups_of, write_run
 import fedsim
 from fedsim import LocalSGD, Stop, Strategy, report
 from fedsim.aggregation.robust import Median
+from fedsim.cli.main import main
 from fedsim.core.records.explosion import explosion
 from fedsim.problems.convex import Bilinear, Quadratic
 from fedsim.report.computed.comparison import compare
@@ -139,3 +140,16 @@ def test_warnings_advise_only_the_settings_that_a_subclass_takes(caplog: pytest.
     fedsim.simulate(Fixed(LocalSGD(lr=50)), Quadratic(), stop=Stop(rounds=3), clients=3, cohort=3)
     assert "lower local.lr (now 50)" in caplog.text
     assert "strategy." not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "method", ["fedavg", "fedbuff", "fedavg round.over_selection=2 round.stragglers=late", "dfedavg"]
+)
+def test_only_a_single_run_fails_if_all_updates_were_rejected(method: str, tmp_path: Path) -> None:
+    words = f"run strategy={method} problem=quadratic clients=4 cohort=2 rounds=2 local.steps=30 local.lr=1e15".split()
+    for _ in range(2):  # also when the run is complete already
+        assert main([*words, f"out={tmp_path}/run"]) == 1
+    assert fedsim.load(tmp_path / "run").finished
+    assert main([*words, "local.lr=5", f"out={tmp_path}/diverged"]) == 0
+    if method == "fedavg":
+        assert main([*words, "-m", "--jobs=1", f"out={tmp_path}/sweep"]) == 0
