@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fedsim.core.records.directions import RISING, direction, words_in
 from fedsim.core.settings.config_hash import NEXT_CONFIG, config_sha256
 from fedsim.formats.old_defaults import OldDefault, add_old_defaults, sections_in
 from fedsim.formats.renamed import with_todays_names
@@ -35,3 +36,8 @@ def settings_from_3(stored: Mapping[str, Any]) -> Values:
     for section in sections_in(values):
         add_old_defaults(section, OLD_DEFAULTS)
     return values
+
+
+def direction_in_3(column: str) -> str:
+    """Return the better values of a metric in a run that states none. Until format 3, every name had a direction."""
+    return direction(column) or ("smaller" if RISING.isdisjoint(words_in(column)) else "larger")

@@ -13,7 +13,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.report.computed.comparison import backhaul_of, compare
 from fedsim.report.computed.late import late_mean
 from fedsim.report.computed.measures import deciding_measure, rankings
-from fedsim.report.computed.run_metrics import how_diverged, stated_directions
+from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.report.computed.summaries import by_seed, cost_difference, totals
 from fedsim.report.computed.targets import Target, check_level, choose_target, cost_to_target, first_reaching
 from fedsim.runs.grouping.paired import Value
@@ -58,8 +58,8 @@ def test_a_last_gap_is_a_divergence_only_if_the_summary_says_so():
     assert how_diverged(run(loss=[1, 1], summary={"outcomes": {"rejected": 1}}))
     stated = {"better": {"mine": "larger", "wrong": "up"}}
     assert [bool(how_diverged(run(loss=[1, 8], mine=[0, 1], summary=each))) for each in ({}, stated)] == [True, False]
-    assert stated_directions(run(loss=[1], summary=stated)) == {"mine": "larger"}
-    assert stated_directions(run(loss=[1], summary={"better": "larger"})) == {}
+    assert run(loss=[1], summary=stated)._stated_directions == {"mine": "larger"}
+    assert run(loss=[1], summary={"better": "larger"})._stated_directions == {}
 
 
 def test_a_streak_skips_gaps_and_the_level_itself_counts():

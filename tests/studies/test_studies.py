@@ -137,12 +137,41 @@ def test_a_study_begins_with_its_verdict_and_has_lines_for_runs_only_on_request(
 
 @pytest.mark.usefixtures("started")
 def test_a_label_that_names_another_strategy_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    methods = {"FedAvg": None, "FedBuff": {"local.lr": 0.02}, "SCAFFOLD": {"strategy": "fedavg"}}
+    methods = {"FedAvg": None, "FedBuff": {"cohort": 3}, "SCAFFOLD": {"strategy": "fedavg"}}
+    methods["FedProx"] = {"local.prox": 0.1}
     assert main(["compare", write(methods=methods, seeds=[0]), r'out="a\${b}"']) == 0
     assert Path("a${b}/report.md").exists()
     text = capsys.readouterr().err
     assert text.count("a label chooses nothing") == 1
     assert "add strategy: fedbuff" in text
+
+
+@pytest.mark.parametrize(
+    ("label", "method", "choice"),
+    [
+        ("SCAFFOLD", {"local.lr": 0.05}, "scaffold"), ("fedprox", {}, "fedprox"),
+        ("FedAdam", {"grid": {"local.lr": [0.01, 0.1], "strategy.server_lr": [1, 2]}}, "fedadam"),
+    ],
+)  # fmt: skip
+def test_such_a_label_with_only_rates_is_rejected(label: str, method: dict[str, Any], choice: str) -> None:
+    with pytest.raises(fedsim.ConfigError, match=f"{label}: runs strategy=fedavg, .* add strategy: {choice}, or"):
+        fedsim.compare(STUDY | {"methods": {label: method}}, dry_run=True)
+    fedsim.compare(STUDY | {"methods": {label: method | {"strategy": "fedavg"}}}, dry_run=True)
+
+
+@pytest.mark.parametrize(
+    ("label", "shared"),
+    [
+        ("FedProx", "local.prox=0.1"),
+        ("FedAdam", "server=adam"),
+        ("FedSAM", "local=sam"),
+        ("FedBuff", "strategy=fedbuff"),
+    ],
+)
+def test_shared_settings_may_make_the_method_of_a_label(label: str, shared: str, caplog: Any, capsys: Any) -> None:
+    settings = STUDY["settings"] | dict([shared.split("=")])
+    fedsim.compare(STUDY | {"settings": settings, "methods": {label: {"local.lr": 0.05}}}, dry_run=True)
+    assert "a label chooses nothing" not in capsys.readouterr().err + caplog.text
 
 
 def planned(content: dict[str, Any]) -> dict[str, dict[str, Any]]:

@@ -1,14 +1,14 @@
 """Decides whether larger or smaller values of a metric are better, for targets, reports, searches and ``_worst``.
 
-:func:`direction` uses what the user has stated (``problem.better``), and otherwise the words in the metric's name. If
-neither decides, code that needs a direction calls :func:`assume_direction`, which warns.
+:func:`direction` uses what is stated (``problem.better``, or a metric's ``higher_is_better``), and otherwise the words
+in the metric's name. If neither decides, each use that needs a direction is rejected.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from fedsim.core.checks import check_choice, suggest
@@ -69,7 +69,7 @@ def direction(column: str, stated: Mapping[str, str] | None = None) -> str | Non
             return stated[name]
     if metric.endswith("_std"):
         return "smaller"
-    return _OWN_COLUMNS.get(metric) or _direction_of_words(_words(metric))
+    return _OWN_COLUMNS.get(metric) or _direction_of_words(words_in(metric))
 
 
 def _direction_of_words(words: list[str]) -> str | None:
@@ -84,18 +84,14 @@ def _direction_of_words(words: list[str]) -> str | None:
     return "larger" if rises or (not _WEAK.isdisjoint(words) and words[-1] in _WEAK) else None
 
 
-def _words(metric: str) -> list[str]:
+def words_in(metric: str) -> list[str]:
+    """Return the words of a name, in lower case."""
     return re.split("[^a-z0-9]+", metric.lower())
-
-
-def has_known_word(column: str) -> bool:
-    """Whether the name of a metric has a word of ``RISING`` or ``FALLING``, on which an assumption can be based."""
-    return not (RISING | FALLING).isdisjoint(_words(column))
 
 
 def is_error(column: str) -> bool:
     """Whether a metric is a loss or an error according to its name."""
-    return direction(column) == "smaller" and not FALLING.isdisjoint(_words(column))
+    return direction(column) == "smaller" and not FALLING.isdisjoint(words_in(column))
 
 
 def largest_difference(column: str, values: Iterable[float]) -> float:
@@ -107,31 +103,11 @@ def largest_difference(column: str, values: Iterable[float]) -> float:
     return 1.0 if is_share and not any(each < 0 or each > 1 for each in values) else math.inf
 
 
-def assume_direction(
-    column: str, stated: Mapping[str, str] | None, warn: Callable[[str], None] | None, remedy: str | None = None
-) -> str:
-    """Return the :func:`direction` of a column. If it is unknown, warn and return the more likely one.
-
-    Args:
-        column: name of the column.
-        stated: directions by metric.
-        warn: receives the warning; None if the caller warns when the result is used.
-        remedy: how the user states the direction; default: by the setting ``problem.better``.
-    """
-    known = direction(column, stated)
-    if known is not None:
-        return known
-    assumed = "smaller" if RISING.isdisjoint(_words(column)) else "larger"
-    if warn is not None:
-        metric = _PREFIXES.sub("", column)
-        remedy = remedy or how_to_state(metric)
-        warn(f"metric {metric}: {assumed} values are assumed to be better, its name does not tell; {remedy}")
-    return assumed
-
-
-def how_to_state(metric: str) -> str:
-    """Return the end of a message, with the setting that states the direction of a metric."""
-    return f"set 'problem.better={{{metric}: larger}}' or smaller"
+def unknown_direction(column: str, remedy: str | None = None) -> str:
+    """Return the message for a column without a direction. The default ``remedy`` is the setting ``problem.better``."""
+    metric = _PREFIXES.sub("", column)
+    remedy = remedy or f"set 'problem.better={{{metric}: larger}}' or smaller"
+    return f"is a larger or a smaller '{metric}' better? To say so, {remedy}"
 
 
 def check_better(better: Any, metrics: Collection[str] | None = None) -> dict[str, str]:

@@ -1,12 +1,15 @@
-"""Names the columns of a supervised problem's metrics, and derives its ``target_metric`` from the first one."""
+"""Names the columns of a supervised problem's metrics, finds their directions, and derives ``target_metric``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from torch import nn
+
 from fedsim.core.errors import ConfigError
-from fedsim.core.records.directions import assume_direction
+from fedsim.core.records.directions import direction
+from fedsim.problems.scoring.metric_values import values_by_column
 
 
 def metric_columns(problem: Any) -> list[str]:
@@ -29,11 +32,58 @@ def derives_target(problem: Any) -> bool:
     return bool(problem.validation or (problem._has_personal_models and problem.client_validation))
 
 
+def first_column(problem: Any) -> str:
+    """Return the column of the first metric, or the loss if there is no metric."""
+    return next(iter(columns_of(problem, problem._metrics)), "loss")
+
+
 def first_target(problem: Any) -> tuple[str, str]:
-    """Return the ``target_metric`` for the first column. Targets and searches warn if its direction is only assumed."""
-    first = next(iter(columns_of(problem, problem._metrics)), "loss")
-    is_larger = assume_direction(first, problem._stated_directions(), warn=None) == "larger"
-    return problem._monitored(first), "above" if is_larger else "below"
+    """Return the ``target_metric`` for the first column, or for the loss if that column has no direction."""
+    first = first_column(problem)
+    better = direction(first, problem._stated_directions())
+    if better is None:
+        return problem._monitored("loss"), "below"
+    return problem._monitored(first), "above" if better == "larger" else "below"
+
+
+def follows_first_column(problem: Any) -> bool:
+    """Return whether a problem has a ``target_metric`` that its user has not chosen."""
+    derived = getattr(problem, "_derived_target", None)
+    return derived is not None and problem.target_metric == derived
+
+
+def metric_without_direction(problem: Any) -> str | None:
+    """Return the first column of any prepared problem if ``target_metric`` is the loss in its place; otherwise None."""
+    if not follows_first_column(problem):
+        return None
+    first = first_column(problem)
+    return None if direction(first, problem._stated_directions()) else first
+
+
+def declared_directions(problem: Any) -> dict[str, str]:
+    """Return the directions that metrics declare by ``higher_is_better``, as those of torchmetrics do, by column."""
+    directions = {}
+    for name, measure in problem._metrics.items():
+        members = _members_by_column(name, measure.function)
+        for column in columns_of(problem, [name]):
+            is_higher = getattr(members.get(column, measure.function), "higher_is_better", None)
+            if isinstance(is_higher, bool):
+                directions[column] = "larger" if is_higher else "smaller"
+    return directions
+
+
+def _members_by_column(name: str, function: Any) -> dict[str, Any]:
+    """Return the metrics within a ``MetricCollection`` of torchmetrics; nothing for another function."""
+    if not isinstance(function, nn.ModuleDict):
+        return {}
+    return values_by_column(name, dict(function.items()))
+
+
+def keep_directions(problem: Any, directions: Mapping[str, str]) -> None:
+    """Give a prepared problem the directions by column with which a stopped run has begun."""
+    if directions != (problem._stored_directions or {}):
+        problem._stored_directions = dict(directions)
+        _renew_target(problem)
 
 
 def take_entries(problem: Any, entries: Mapping[str, list[str]]) -> None:
@@ -43,7 +93,11 @@ def take_entries(problem: Any, entries: Mapping[str, list[str]]) -> None:
         problem._stated_directions()
     except ConfigError as error:
         raise ConfigError(f"problem.{error}") from None
-    if derived := problem._derived_target:  # `better` may have been assigned, too
+    _renew_target(problem)
+
+
+def _renew_target(problem: Any) -> None:
+    if derived := problem._derived_target:
         problem._derived_target = first_target(problem)
         if problem.target_metric == derived:
             problem.target_metric = problem._derived_target

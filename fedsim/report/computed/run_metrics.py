@@ -7,17 +7,10 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from fedsim.core.records.directions import DIRECTIONS
 from fedsim.core.records.explosion import explosion
 from fedsim.core.records.log import METRIC_COLUMNS
 from fedsim.runs import Run
 from fedsim.runs.results import Floats
-
-
-def stated_directions(run: Run) -> dict[str, str]:
-    """Return the directions that the problem of a run has stated, by metric."""
-    stated = run.summary.get("better")  # the file of another person may contain anything
-    return {name: each for name, each in stated.items() if each in DIRECTIONS} if isinstance(stated, dict) else {}
 
 
 def metrics_of(run: Run) -> dict[str, Floats]:
@@ -36,7 +29,7 @@ def how_diverged(run: Run) -> str | None:
             # In the table, NaN also stands for an evaluation without this metric. The summary tells the two apart.
             ends_non_finite = isinstance(last, dict) and last.get(name, 0) is None
             metrics[name] = [*values[~np.isnan(values)], *([math.nan] if ends_non_finite else [])]
-    return explosion(metrics, run.outcomes, stated_directions(run))
+    return explosion(metrics, run.outcomes, run._stated_directions)
 
 
 def mean_or_nan(values: Iterable[float]) -> float:

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from fedsim.core.checks import check_accuracy, check_choice, check_int, check_number, suggest
 from fedsim.core.errors import ConfigError
 from fedsim.core.records.costs import limited_costs
-from fedsim.core.records.directions import DIRECTIONS, assume_direction, direction
+from fedsim.core.records.directions import DIRECTIONS, direction, unknown_direction
 from fedsim.core.records.log import METRIC_COLUMNS, PERSONAL
-from fedsim.report.computed.run_metrics import how_diverged, metrics_of, stated_directions
+from fedsim.report.computed.run_metrics import how_diverged, metrics_of
 from fedsim.runs import Run, main_metric, print_warning
 from fedsim.runs.grouping.cases import LATE_SHARE
 from fedsim.runs.grouping.groups import Groups, without_references
@@ -23,6 +23,8 @@ from fedsim.runs.loading import Warn
 from fedsim.runs.meanings import CLIENTS_TEST, DIFFERENT, examples_of, has_private_layers, label_or_key, validation_twin
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
+
+_STATE_DIRECTION = "add --better larger or --better smaller"
 
 
 @dataclass(frozen=True)
@@ -58,8 +60,11 @@ class Target:
 
     @property
     def larger_is_better(self) -> bool:
-        """Whether larger values are better."""
-        return (self.better or assume_direction(self.metric, None, print_warning)) == "larger"
+        """Whether larger values are better. If this is unknown, reading it raises a :class:`ConfigError`."""
+        better = self.better or direction(self.metric)
+        if better is None:
+            raise ConfigError(f"metric={self.metric}: {unknown_direction(self.metric, _STATE_DIRECTION)}")
+        return better == "larger"
 
     @property
     def best_name(self) -> str:
@@ -88,10 +93,10 @@ def choose_target(
             all runs have finished.
         better: ``larger`` or ``smaller``, the better values of the metric; default: as the runs state, or else as the
             name of the metric tells.
-        warn: receives a line if it is unknown which values are better.
+        warn: receives lines about the metric.
 
     Raises:
-        ConfigError: if the runs do not share the metric, or the level is impossible.
+        ConfigError: if the runs do not share the metric or its direction, or the level is impossible.
     """
     if better is not None:
         check_choice("better", better, DIRECTIONS)
@@ -188,15 +193,20 @@ def _unlike_examples(metric: str, runs: Sequence[Run]) -> list[str]:
     return []
 
 
-def _direction_in(runs: Sequence[Run], metric: str, warn: Warn) -> str:
-    """Return which values of a metric are better. What some runs state holds for the others, which may be older."""
-    remedy = "add --better larger or --better smaller"
-    stated = {direction(metric, stated_directions(run)) for run in runs} - {direction(metric)}
+def _direction_in(runs: Sequence[Run], metric: str, warn: Warn) -> str | None:
+    """Return which values of a metric are better; None if unknown. What some runs state holds for the others."""
+    by_name = direction(metric)
+    stated = {direction(metric, run._stated_directions) for run in runs} - {by_name}
     if len(stated) > 1:
-        warn(f"metric {metric}: the runs disagree on whether larger or smaller values are better")
-    elif stated:
-        return str(stated.pop())
-    return assume_direction(metric, None, warn, remedy)
+        raise ConfigError(f"metric={metric}: the runs disagree on which values are better; {_STATE_DIRECTION}")
+    if stated or by_name:
+        return next(iter(stated), by_name)
+    of_releases = {run._direction_of_its_release(metric) for run in runs}
+    if None in of_releases:
+        return None
+    stored = of_releases.pop()
+    warn(f"metric {metric}: the release of these runs took {stored} values for the better ones; {_STATE_DIRECTION}")
+    return stored
 
 
 def _choose_rounds(groups: Groups, runs: Sequence[Run], level: float | None) -> Target:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from fedsim.core.checks import check_accuracy, check_choice
-from fedsim.core.errors import ConfigError, warn_once
-from fedsim.core.records.directions import assume_direction, direction, has_known_word, how_to_state
+from fedsim.core.errors import ConfigError
 from fedsim.problems import Problem
+from fedsim.runs.preparation.directions import require_direction
 from fedsim.simulation.evaluating.best import validation_metric
 from fedsim.simulation.evaluating.evaluation import Spacing
 
@@ -21,10 +21,7 @@ def check_target(problem: Problem, target: float, eval_every: Spacing) -> None:
     if not eval_every:
         raise ConfigError(f"target={target}: needs evaluations, but eval_every=0 turns them off")
     metric, better_side = problem.target_metric
-    if direction(metric, problem.metric_directions) is None and not has_known_word(metric):
-        name = metric.removeprefix("val_")
-        raise ConfigError(f"target={target}: is a larger or a smaller '{name}' better? To say so, {how_to_state(name)}")
-    assume_direction(metric, problem.metric_directions, warn_once)
+    require_direction(problem, f"target={target}")
     check_choice(f"{type(problem).__name__}.target_metric[1]", better_side, ("above", "below"))
     if better_side == "above" and metric.endswith("accuracy"):
         check_accuracy("target", target)
@@ -36,12 +33,11 @@ def check_patience(problem: Problem, patience: int, eval_every: Spacing) -> None
     Raises:
         ConfigError: if it is rejected; the message names ``patience``.
     """
-    metric = validation_metric(problem)
-    if metric is None:
+    if validation_metric(problem) is None:
         raise ConfigError(f"patience={patience}: this problem has no validation metric; {_remedy(problem)}")
     if not eval_every:
         raise ConfigError(f"patience={patience}: needs evaluations, but eval_every=0 turns them off")
-    assume_direction(metric[0], problem.metric_directions, warn_once)
+    require_direction(problem, f"patience={patience}")
 
 
 def _remedy(problem: Problem) -> str:

@@ -17,8 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedsim.core.errors import warn_once
-from fedsim.core.records.directions import TRAIN_SET, assume_direction, direction, has_known_word, is_error
+from fedsim.core.records.directions import TRAIN_SET, direction, is_error
 from fedsim.core.records.log import PERSONAL
 from fedsim.problems import Problem
 from fedsim.problems.architectures import PREFIX, architecture_of, architectures_of, each_model
@@ -196,10 +195,11 @@ def column_summary(columns: Columns, problem: Problem) -> dict[str, float]:
             values = values[~np.isnan(values)]
         metrics[name] = float(values.mean()) if len(values) else math.nan
         is_loss = re.fullmatch("(personal_|(own_)?(client_)?)(val_|train_set_)?loss", name)
-        if is_loss or not len(values) or not (direction(name, stated) or has_known_word(name)):
+        better = direction(name, stated)
+        if is_loss or not len(values) or better is None:
             continue
         ascending, count = np.sort(values), math.ceil(len(values) / 10)
-        worst = ascending[:count] if assume_direction(name, stated, warn_once) == "larger" else ascending[-count:]
+        worst = ascending[:count] if better == "larger" else ascending[-count:]
         with np.errstate(all="ignore"):  # the errors of a model that has diverged may be infinite
             metrics |= {f"{name}_std": float(values.std()), f"{name}_worst": float(worst.mean())}
     return metrics

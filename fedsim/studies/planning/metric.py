@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from fedsim.configuration.assemble import Assembly
 from fedsim.core.checks import check_accuracy, suggest
 from fedsim.core.errors import ConfigError
+from fedsim.core.records.directions import direction, unknown_direction
 from fedsim.problems.architectures import each_model
 from fedsim.problems.base import Problem, details_of
 from fedsim.report.computed.choice import validation_column
@@ -55,6 +56,16 @@ def check_metric(study: Study, assembly: Assembly, initial: Mapping[str, float],
     if measured is not None and measured.endswith("accuracy") and initial[measured] <= 1:  # else it is in per cent
         for level in study.targets:
             check_accuracy("target", level)
+
+
+def check_directions(study: Study, stated: Mapping[str, str], initial: Mapping[str, float], is_tuned: bool) -> None:
+    """Reject a metric of the ranking or the tuning that has no direction, given those that a problem states."""
+    ranked, tuned = study.metric or main_metric(initial), study.tuning_metric
+    if ranked is not None and study.better is None and direction(ranked, stated) is None:
+        remedy = "add 'better: larger' or smaller to the study"
+        raise ConfigError(f"metric={ranked}: {unknown_direction(ranked, remedy)}")
+    if is_tuned and tuned is not None and direction(tuned, stated) is None:
+        raise ConfigError(f"tuning.metric={tuned}: {unknown_direction(tuned)}")
 
 
 def initial_module_metrics(problem: Problem) -> dict[str, float]:

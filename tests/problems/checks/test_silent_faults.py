@@ -180,12 +180,11 @@ def test_an_assigned_share_of_client_tests_is_rejected():
         by_fedsim(problem)
 
 
-@pytest.mark.parametrize(("name", "value"), [("private", "bias")])
 @pytest.mark.parametrize("validation", [0, 0.2])
-def test_assigned_settings_that_decide_the_validation_are_rejected(name, value, validation):
+def test_an_assigned_setting_that_decides_the_validation_is_rejected(validation):
     problem = Classification(PAIRS * 3, nn.Linear(3, 3), client_test=0.2, validation=validation)
-    setattr(problem, name, value)
-    with pytest.raises(ConfigError, match=f"{name}: was assigned") if validation else nullcontext():
+    problem.private = "bias"
+    with pytest.raises(ConfigError, match="private: was assigned") if validation else nullcontext():
         by_fedsim(problem)
 
 
