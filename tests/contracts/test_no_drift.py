@@ -8,6 +8,7 @@ from support import hashes, interrupted
 from support.grids import deployed, grid_of, killed
 
 import fedsim
+from fedsim.cli.main import main
 from fedsim.communication.compression import QSGD, Half, Int8, NaturalCompression, RandomK, Sign, TopK
 from fedsim.devices import Faults
 from fedsim.devices.compute import UniformCompute
@@ -54,6 +55,18 @@ def test_the_optimum_is_reached_with_dropouts_and_late_updates(name, codec):
     run = simulate(name, CODECS[codec], rounds=400)
     assert {"late", "dropped"} <= set(run.events.outcome)
     assert run.metrics.distance.iloc[-1] <= 1e-7
+
+
+@pytest.mark.parametrize(("strategy", "feedback"), [("scaffold", "error"), ("fedavg", "none")])
+def test_a_run_states_the_feedback_that_it_has_used_and_can_be_repeated(strategy, feedback, tmp_path):
+    first, again = tmp_path / "first", tmp_path / "again"
+    assert (
+        main(["run", f"strategy={strategy}", "compression=qsgd", "problem=quadratic", "rounds=3", f"out={first}"]) == 0
+    )
+    run = fedsim.load(first)
+    assert run.setting("compression.feedback") == run.settings["compression.feedback"] == feedback
+    assert main(["run", f"experiment={first}/config.yaml", f"out={again}"]) == 0
+    assert fedsim.load(again).manifest["model_sha256"] == run.manifest["model_sha256"]
 
 
 def test_errors_that_are_larger_than_the_vector_do_not_grow():
