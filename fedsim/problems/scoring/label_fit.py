@@ -148,7 +148,8 @@ class LabelFit:
             return entity_measure(self.tags)
         if self.moments is not None:
             function: MeasureFunction = partial(_in_own_unit, measure.function, self.moments)
-        elif self.positive is not None and measure.function in OF_POSITIVE_CLASS:
+        elif self.positive is not None and any(measure.function is each for each in OF_POSITIVE_CLASS):
+            # Compared by identity, because `==` of a metric of torchmetrics returns another metric.
             function = partial(measure.function, positive=self.positive)
         else:
             return measure

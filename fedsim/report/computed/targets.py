@@ -24,7 +24,7 @@ from fedsim.runs.meanings import CLIENTS_TEST, DIFFERENT, examples_of, has_priva
 from fedsim.runs.reference import is_reference
 from fedsim.runs.results import Floats
 
-_STATE_DIRECTION = "add --better larger or --better smaller"
+_STATE_DIRECTION = "add --better larger or --better smaller to fedsim report, or the key better to a study"
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,24 @@ from fedsim.problems.scoring.metric_columns import (
     metric_without_direction,
 )
 from fedsim.runs.loading import load
+from fedsim.simulation import Stop
+from fedsim.simulation.evaluating.evaluation import Spacing
+
+
+def prepare_direction(problem: Problem, stop: Stop, eval_every: Spacing, resumed: Path | None) -> None:
+    """Settle what a run follows. The problem must be prepared, because a metric may return a mapping of columns.
+
+    Raises:
+        ConfigError: if a limit of the run needs a direction that is unknown.
+    """
+    _keep_stored_direction(problem, resumed)
+    if stop.target is not None:
+        require_direction(problem, f"target={stop.target}")
+    if stop.patience is not None:
+        require_direction(problem, f"patience={stop.patience}")
+    metric = metric_without_direction(problem)
+    if eval_every and metric is not None:
+        warn_once(f"the best model is chosen by the validation loss: {unknown_direction(metric)}")
 
 
 def require_direction(problem: Problem, setting: str) -> None:
@@ -22,14 +40,7 @@ def require_direction(problem: Problem, setting: str) -> None:
         raise ConfigError(f"{setting}: {unknown_direction(metric)}")
 
 
-def announce_choice_by_loss(problem: Problem) -> None:
-    """Say so if the loss chooses the best model in place of the first metric."""
-    metric = metric_without_direction(problem)
-    if metric is not None and problem.target_metric is not None:
-        warn_once(f"the best model is chosen by {problem.target_metric[0]}: {unknown_direction(metric)}")
-
-
-def keep_stored_direction(problem: Problem, resumed: Path | None) -> None:
+def _keep_stored_direction(problem: Problem, resumed: Path | None) -> None:
     """Let a resumed run follow its first metric in the direction in which it has begun; None is a new run."""
     if not follows_first_column(problem):
         return

@@ -5,7 +5,6 @@ from __future__ import annotations
 from fedsim.core.checks import check_accuracy, check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.problems import Problem
-from fedsim.runs.preparation.directions import require_direction
 from fedsim.simulation.evaluating.best import validation_metric
 from fedsim.simulation.evaluating.evaluation import Spacing
 
@@ -21,7 +20,6 @@ def check_target(problem: Problem, target: float, eval_every: Spacing) -> None:
     if not eval_every:
         raise ConfigError(f"target={target}: needs evaluations, but eval_every=0 turns them off")
     metric, better_side = problem.target_metric
-    require_direction(problem, f"target={target}")
     check_choice(f"{type(problem).__name__}.target_metric[1]", better_side, ("above", "below"))
     if better_side == "above" and metric.endswith("accuracy"):
         check_accuracy("target", target)
@@ -37,7 +35,6 @@ def check_patience(problem: Problem, patience: int, eval_every: Spacing) -> None
         raise ConfigError(f"patience={patience}: this problem has no validation metric; {_remedy(problem)}")
     if not eval_every:
         raise ConfigError(f"patience={patience}: needs evaluations, but eval_every=0 turns them off")
-    require_direction(problem, f"patience={patience}")
 
 
 def _remedy(problem: Problem) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import torch
 from support.small_runs import small
 from support.stored_runs import stop
 from support.written_runs import groups_of, write_run
@@ -86,7 +87,7 @@ def test_without_a_direction_the_loss_chooses_the_best_model(name: str, caplog: 
     result = run({name: right})
     best, losses = result.summary["best"], result.metrics.set_index("round").val_loss
     assert (best["metric"], best["round"]) == ("val_loss", losses.idxmin())
-    assert caplog.text.count("the best model is chosen by val_loss") == 1
+    assert caplog.text.count("the best model is chosen by the validation loss") == 1
     assert f"client_{name}_worst" not in result.metrics
 
 
@@ -144,6 +145,27 @@ def test_each_member_of_a_collection_has_its_own_direction() -> None:
     summary = run(torchmetrics.MetricCollection([kind(classes) for kind in kinds], prefix="my_")).summary
     assert summary["better"] == {"my_MulticlassAccuracy": "larger", "my_MulticlassHammingDistance": "smaller"}
     assert summary["best"]["metric"] == "val_my_MulticlassAccuracy"
+
+
+def test_torchmetrics_chooses_the_best_model_with_two_classes_and_with_numbers() -> None:
+    torchmetrics = pytest.importorskip("torchmetrics")
+    x = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
+    kappa, variance = torchmetrics.classification.MulticlassCohenKappa(2), torchmetrics.ExplainedVariance()
+    for problem in (
+        Classification((x, (x[:, 0] > 0).long()), Logistic(), Iid(), metrics={"mine": kappa}),
+        fedsim.Regression((x, 100 + 9 * x[:, 0]), Logistic(), Iid(), metrics={"mine": variance}, scale_targets=True),
+    ):
+        result = fedsim.simulate(FedAvg(), problem, stop=Stop(rounds=4), clients=2, cohort=2)
+        assert result.summary["best"]["metrics"]["val_mine"] == result.metrics.val_mine.max() > 0.8
+
+
+def scores(outputs: Tensor, targets: Tensor) -> dict[str, Tensor]:
+    return {"top1": right(outputs, targets)}
+
+
+def test_a_limit_takes_the_direction_of_the_first_entry_of_a_mapping(tmp_path: Path) -> None:
+    metrics = f"problem.metrics={{mine: {{_target_: {__name__}.scores}}}}"
+    assert main(["run", *DIGITS, "rounds=1", "patience=1", metrics, f"out={tmp_path}/run"]) == 0
 
 
 def test_a_direction_may_be_assigned() -> None:
