@@ -178,11 +178,8 @@ def _warn_of_real_seconds(limit: float | None) -> None:
 
 def _renew_defaults(config: dict[str, Any], choices: dict[str, str], run: Run, given: set[str]) -> None:
     """Let a default rate and a default weighting of a run follow the parts that the keys ``given`` replace."""
-    if (
-        given & {"optimizer", "local", "local.momentum"}
-        and "local.lr" not in given
-        and is_ours("local", choices["local"])
-    ):
+    affects_rate = given & {"optimizer", "local", "local.momentum"}
+    if affects_rate and "local.lr" not in given and is_ours("local", choices["local"]):
         was_default = run.setting("local.lr") == configured_rate(run.config, run.manifest["choices"], {})
         if (was_default or "local" in given) and leaves_rate_open(config["local"]["_target_"]):
             config["local"]["lr"] = configured_rate(config, choices, {}) or AUTO

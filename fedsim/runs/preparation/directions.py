@@ -48,7 +48,10 @@ def _keep_stored_direction(problem: Problem, resumed: Path | None) -> None:
     if resumed is None:
         return
     run, first = load(resumed), first_column(problem)
-    stored = direction(first, run._stated_directions) or run._direction_of_its_release(first)
-    if stored is not None and stored != direction(first, problem.metric_directions):
-        keep_directions(problem, {first: stored})
+    present = direction(first, problem.metric_directions)
+    stored = run._stated_directions.get(first) or run._direction_of_its_release(first)
+    if stored is None or stored == present:
+        return
+    keep_directions(problem, {first: stored})
+    if direction(first, problem.metric_directions) != present:  # `better` takes precedence
         warn_once(f"{resumed}: has begun with {stored} values of {first} as the better ones, and keeps this")
