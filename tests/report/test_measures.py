@@ -149,7 +149,8 @@ def test_the_direction_is_the_users_or_that_which_some_runs_state():
     configured = run(distance=[2, 1], config={"target": 3})
     assert target_of(configured, better="larger")[0] == Target("distance", "distance", 3, False, "larger")
     assert target_of(larger, metric="mine", better="smaller")[0].better == "smaller"
-    assert "the runs disagree" in target_of(larger, smaller, metric="mine")[1][0]
+    with pytest.raises(ConfigError, match="the runs disagree"):
+        target_of(larger, smaller, metric="mine")
     assert "--better larger" in target_of(plain, metric="mine")[1][0]
     with pytest.raises(ConfigError, match="better=up"):
         target_of(plain, metric="mine", better="up")

@@ -19,7 +19,7 @@ from fedsim.training import contexts
 X = torch.randn(40, 5, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)
 STEPS = [2, 5]
-KEPT = {"momentum": 0.9, "weight_decay": 0.1, "steps": STEPS, "batch_size": None, "keep_optimizer": True}
+KEPT = {"lr": 0.1, "momentum": 0.9, "weight_decay": 0.1, "steps": STEPS, "batch_size": None, "keep_optimizer": True}
 
 
 def network():

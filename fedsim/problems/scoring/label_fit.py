@@ -150,7 +150,8 @@ class LabelFit:
             function: MeasureFunction = partial(_in_own_unit, measure.function, self.moments)
         elif self.positive is not None and any(measure.function is each for each in OF_POSITIVE_CLASS):
             # Compared by identity, because `==` of a metric of torchmetrics returns another metric.
-            function = partial(measure.function, positive=self.positive)
+            of_class: Any = measure.function
+            function = partial(of_class, positive=self.positive)
         else:
             return measure
         return measure.changed(function=function, summary=None, finish=None)

@@ -93,7 +93,8 @@ def take_entries(problem: Any, entries: Mapping[str, list[str]]) -> None:
         problem._stated_directions()
     except ConfigError as error:
         raise ConfigError(f"problem.{error}") from None
-    _renew_target(problem)
+    if entries or problem.better is not None:  # it may have been assigned since the constructor
+        _renew_target(problem)
 
 
 def _renew_target(problem: Any) -> None:

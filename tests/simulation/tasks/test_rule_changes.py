@@ -47,7 +47,7 @@ def simulate(strategy, layer=nn.ReLU, private="none", **more):
 
 
 def run_of(kind, name, *others, **more):
-    rule = Shrinking() if name == "strength" else fedsim.LocalSGD()
+    rule = Shrinking() if name == "strength" else fedsim.LocalSGD(lr=0.1)
     return simulate(kind(rule, name, VALUES[name], *others), **more)
 
 
