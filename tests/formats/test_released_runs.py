@@ -76,6 +76,8 @@ def run_again(name: str, seed: int) -> fedsim.Run:
         return simulate(name, seed=seed, out=f"new/{seed}", eval_every=stored["eval_every"])
     keys = {"rounds", "eval_every", "data.scaling", "problem.scale_targets", "compute.match"}
     keys = (keys | {"strategy.schedule_server_lr", "strategy.server_lr"}) & stored.keys()
+    if stored.get("local.momentum"):
+        keys.add("local.lr")
     words = [
         f"{key}={json.dumps(stored[key]).strip(chr(34))}" for key in keys if f" {key}=" not in f" {COMMANDS[name]}"
     ]
