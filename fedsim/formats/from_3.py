@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fedsim.core.records.directions import RISING, direction, words_in
 from fedsim.core.settings.config_hash import NEXT_CONFIG, config_sha256
 from fedsim.formats.old_defaults import OldDefault, add_old_defaults, sections_in
 from fedsim.formats.renamed import with_todays_names
@@ -50,3 +51,8 @@ def _keep_unit_of_arrays(settings: Any) -> None:
     has_arrays = isinstance(data, dict) and data.get("_target_") in _ARRAY_READERS
     if has_arrays and isinstance(problem, dict) and problem.get("scale_targets", False) is None:
         problem["scale_targets"] = False
+
+
+def direction_in_3(column: str) -> str:
+    """Return the better values of a metric in a run that states none. Until format 3, every name had a direction."""
+    return direction(column) or ("smaller" if RISING.isdisjoint(words_in(column)) else "larger")
