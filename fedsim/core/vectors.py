@@ -1,20 +1,18 @@
-"""Flat parameter vectors: all tensors of a model in one vector ``[d]``, sums of vectors in a fixed order, and files."""
+"""Flat parameter vectors: all tensors of a model in one vector ``[d]``, and sums of vectors in a fixed order."""
 
 from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
-from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
 
-from fedsim.core.checks import check_path
-from fedsim.core.errors import ConfigError, SimulationError, error_text
+from fedsim.core.errors import SimulationError
 
 CPU = torch.device("cpu")
 
@@ -317,72 +315,3 @@ def all_finite(tensor: Tensor) -> bool:
         return True
     low, high = torch.aminmax(tensor)  # the sum of finite items may overflow, so check the extremes
     return math.isfinite(low.item()) and math.isfinite(high.item())
-
-
-# ---- files ---------------------------------------------------------------------------------------------
-
-
-def read_tensors(
-    setting: str,
-    value: str | Path,
-    expected: Mapping[str, Tensor],
-    tied: Iterable[Sequence[str]] = (),
-    check_metadata: Callable[[Mapping[str, str]], None] | None = None,
-) -> dict[str, Tensor]:
-    """Read the tensors in a safetensors file, which must have the names, shapes and dtypes of ``expected``.
-
-    Args:
-        setting: name of the setting with the path, for error messages.
-        value: the path.
-        expected: tensors by name.
-        tied: the names of each tensor that has several names. The file needs only one of them.
-        check_metadata: a function that is called with the metadata of the file.
-
-    Raises:
-        ConfigError: if the file cannot be read, has other tensors, or has non-finite values that ``expected``
-            does not have.
-    """
-    from safetensors import SafetensorError, safe_open
-
-    path = check_path(setting, value)
-    if not path.is_file():
-        raise ConfigError(f"{setting}={value}: is not a file; give one such as model.safetensors in a run directory")
-    try:
-        with safe_open(path, "pt") as file:
-            shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
-            stored_as = _stored_names(shapes, expected, tied)
-            _check_shapes(f"{setting}={value}", {name: shapes[stored] for name, stored in stored_as.items()}, expected)
-            if check_metadata is not None:
-                check_metadata(file.metadata() or {})
-            tensors = {name: file.get_tensor(stored_as[name]) for name in expected}
-    except (OSError, SafetensorError) as error:
-        raise ConfigError(
-            f"{setting}={value}: cannot be read ({error_text(error)}); "
-            "write it with safetensors.torch.save_file(module.state_dict(), FILE)"
-        ) from None
-    for name, tensor in tensors.items():
-        if tensor.dtype != expected[name].dtype:
-            raise ConfigError(
-                f"{setting}={value}: '{name}' has the dtype {tensor.dtype}, must be {expected[name].dtype}"
-            )
-        if not all_finite(tensor) and not same_values(tensor, expected[name]):  # a mask may be -inf or NaN
-            raise ConfigError(f"{setting}={value}: '{name}' has non-finite values")
-    return tensors
-
-
-def _stored_names(in_file: Collection[str], expected: Collection[str], tied: Iterable[Sequence[str]]) -> dict[str, str]:
-    """Return for each tensor its name in the file, which may be another one if it is tied."""
-    stored_as = {name: name for name in in_file}
-    for names in tied:
-        if stored := next((name for name in names if name in in_file), None):
-            stored_as = {name: stored for name in names if name in expected} | stored_as
-    return stored_as
-
-
-def _check_shapes(where: str, shapes: Mapping[str, list[int]], expected: Mapping[str, Tensor]) -> None:
-    for name in sorted(shapes.keys() ^ expected.keys()):
-        wrong = f"lacks the tensor '{name}'" if name in expected else f"has '{name}', which the model lacks"
-        raise ConfigError(f"{where}: {wrong}")
-    for name, tensor in expected.items():
-        if shapes[name] != list(tensor.shape):
-            raise ConfigError(f"{where}: '{name}' has the shape {shapes[name]}, must be {list(tensor.shape)}")

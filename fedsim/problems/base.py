@@ -17,8 +17,10 @@ from fedsim.core.checks import check_choice
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.settings.arguments import Recorded
+from fedsim.core.state_dicts import is_stored_by_name, same_entry
+from fedsim.core.state_files import read_state
 from fedsim.core.user_code.introspection import Overridable
-from fedsim.core.vectors import Layout, read_tensors, same_values
+from fedsim.core.vectors import Layout
 from fedsim.problems.own_data import default_data_sha256, reset_data_declarations
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import UNTRAINED, Sharing, warn_of_untrained
@@ -307,7 +309,7 @@ class Problem(Overridable, Recorded, ABC):
         """
         return {}
 
-    def state_dict(self, x: Tensor) -> dict[str, Tensor]:
+    def state_dict(self, x: Tensor) -> dict[str, Any]:
         """The model with parameters ``x [d]`` as named tensors, as runs save it."""
         return {name: each.clone() for name, each in self.layout.split(x).items()}
 
@@ -318,7 +320,7 @@ class Problem(Overridable, Recorded, ABC):
         """
         return None
 
-    def saved_tensors(self, x: Tensor) -> dict[str, Tensor]:
+    def saved_tensors(self, x: Tensor) -> dict[str, Any]:
         """The :meth:`state_dict`, if possible without copies, and then valid until the next call of the problem."""
         from fedsim.problems.torch_modules.frozen import saved_state
 
@@ -342,20 +344,22 @@ class Problem(Overridable, Recorded, ABC):
 
         module = self.loaded_module(self.initial())
 
-        def check_metadata(metadata: Mapping[str, str]) -> None:
-            if FROZEN_HASH in metadata and module is not None and metadata[FROZEN_HASH] != frozen_sha256(module):
-                raise ConfigError(f"{setting}={path}: was trained with other frozen weights; use the same model")
-            if UNTRAINED in metadata:
-                warn_of_untrained(f"{setting}={path}")
-
         tied = [] if module is None else tied_names(module)
-        tensors = read_tensors(setting, path, self.saved_tensors(self.initial()), tied, check_metadata)
+        expected = {name: each for name, each in self.saved_tensors(self.initial()).items() if is_stored_by_name(each)}
+        state, metadata = read_state(setting, path, expected, tied)
+        if FROZEN_HASH in metadata and module is not None and metadata[FROZEN_HASH] != frozen_sha256(module):
+            raise ConfigError(f"{setting}={path}: was trained with other frozen weights; use the same model")
+        if UNTRAINED in metadata:
+            warn_of_untrained(f"{setting}={path}")
+
         layout = self.layout if self.sharing is None else self.sharing
-        model = layout.join(tensors)
-        for name, tensor in self.saved_tensors(model).items():
-            if name not in self.counters and not same_values(tensor, tensors[name]):
+        model = layout.join(state)
+        # Other programs write no sparse buffers or extra state, so a file may lack these.
+        for name, own in self.saved_tensors(model).items():
+            if name in state and name not in self.counters and not same_entry(own, state[name]):
                 raise ConfigError(
-                    f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own model"
+                    f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own "
+                    "model; load them into your module first, as by load_state_dict(fedsim.load(DIR).model)"
                 )
         return model
 
@@ -382,6 +386,13 @@ class JointLoss(NamedTuple):
     remedy: str
 
 
+class BatchStatistics(NamedTuple):
+    """Statistics of the examples in a batch, as messages describe them."""
+
+    name: str
+    remedy: str
+
+
 class Details:
     """What the simulator needs of a prepared problem beyond its public methods; see :func:`details_of`.
 
@@ -395,9 +406,13 @@ class Details:
         """Return whether the problem trains a torch module, which a local rule may call with its own loss."""
         return False
 
-    def has_batch_statistics(self) -> bool:
-        """Return whether the module has running statistics, or normalises by those of the batch."""
-        return False
+    def batch_statistics(self) -> BatchStatistics | None:
+        """Return one of the module's running statistics, or a layer that normalises by those of the batch."""
+        return None
+
+    def frozen_parameters(self) -> list[tuple[str, Tensor]]:
+        """Return the frozen parameters of the modules that the user's program may hold, with their names."""
+        return []
 
     def has_own_gradients(self) -> bool:
         """Return whether a user's subclass replaces the gradients of the module's loss."""

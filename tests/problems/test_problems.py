@@ -362,7 +362,7 @@ class Deciding(nn.Sequential):
     ("model", "words"),
     [
         (nn.Sequential(nn.Flatten(), nn.Linear(7, 3)), "cannot take examples of shape"),
-        (nn.Sequential(nn.Flatten(), nn.Linear(16, 4)), "must make outputs"),
+        (nn.Sequential(nn.Flatten(), nn.Linear(16, 2)), "must make outputs"),
         (Squeezed(nn.Flatten(), nn.Linear(16, 3)), r"must make outputs \[1, 3\] of one example, got \[3\]"),
         (Deciding(nn.Flatten(), nn.Linear(16, 3)), "must make outputs of floats, got bool"),
         (nn.Sequential(nn.Flatten(), nn.AdaptiveAvgPool1d(3)), "no trainable parameters"),

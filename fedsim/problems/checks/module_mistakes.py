@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.functional import binary_cross_entropy_with_logits
 
 from fedsim.core.errors import ConfigError, warn_once
-from fedsim.data.dataset import Dataset
-from fedsim.problems.checks.form_choice import given_form
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.gradients.copy_trial import difference, restoring, trial
+from fedsim.problems.gradients.copy_trial import restoring
+from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.modules import evaluation_mode
-
-LOSSES_OF_LOGITS = ("cross_entropy", "weighted_cross_entropy", "binary", "discrete_hazard")
 
 _SAME_VALUES = (
     "Alias", "Cat", "Clamp", "Clone", "Permute", "ReshapeAlias", "Select", "Slice", "Squeeze", "Stack", "T", "ToCopy",
@@ -24,7 +21,7 @@ _SAME_VALUES = (
 )  # fmt: skip
 """The operations of autograd whose result has values of their arguments."""
 
-_INSTEAD = {"Sigmoid": "for labels of 0 and 1 take loss=nn.BCELoss()", "Softmax": "take log_softmax"}
+_INSTEAD = {"Sigmoid": ", or for labels of 0 and 1 take loss=nn.BCELoss()", "Softmax": ", or take log_softmax"}
 
 
 def warn_of_training_step(module: nn.Module) -> None:
@@ -36,40 +33,9 @@ def warn_of_training_step(module: nn.Module) -> None:
         )
 
 
-def check_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
-    """Reject a user's loss or step that trains other outputs than the numbers of the labels name."""
-    labels, form = given_form(data).values, batch._loss.form
-    if not labels or (form and form.values) or not (remedy := how_to_keep_labels(module, batch, data)):
-        return
-    # A loss that only compares labels, as a contrastive one does, is the same for any numbers.
-    classes = len(labels) - 1 - torch.arange(len(batch)) % 2
-    ours, given = (trial(module, replace(batch, targets=each)) for each in (classes, torch.tensor(labels)[classes]))
-    if difference(given, ours):
-        raise ConfigError(
-            f"{data.name}: its labels are renumbered, so the label {labels[-1]} would train the output "
-            f"{len(labels) - 1}, also in the saved model; {remedy}"
-        )
-
-
-def how_to_keep_labels(module: nn.Module, batch: Batch, data: Dataset) -> str:
-    """Return the remedy if a module has an output for each number among the labels, and for others; else nothing."""
-    labels = given_form(data).values if data.label_names else range(data.classes or 0)
-    if data.targets != "classes" or not labels:
-        return ""
-    with suppress(Exception), restoring(module, batch._loss.function), evaluation_mode(module):
-        outputs = batch.forward(module).outputs
-        _, count = (module(batch.inputs.clone()) if outputs is None else outputs).shape  # a step need not return them
-        if min(labels) >= 0 and count > max(*labels, len(labels)):
-            return (
-                f"to train output k with label k, pass classes={count} to Dataset.from_arrays or the like, or for a "
-                f"file list 0 to {count - 1} in data.classes"
-            )
-    return ""
-
-
-def check_logits(module: nn.Module, batch: Batch, loss: str) -> None:
-    """Reject a module that gives a loss of logits the results of a sigmoid or softmax."""
-    if loss not in LOSSES_OF_LOGITS:
+def check_logits(module: nn.Module, batch: Batch, loss: Measure) -> None:
+    """Reject a module that gives a loss of logits the results of a sigmoid, of its logarithm, or of a softmax."""
+    if not (endings := _wrong_endings(loss)):
         return
     nodes = []
     # No gradient is computed, so the graph need not keep the activations.
@@ -77,17 +43,32 @@ def check_logits(module: nn.Module, batch: Batch, loss: str) -> None:
     for is_training in (False, True):  # the loss is also evaluated
         with suppress(Exception), restoring(module), evaluation_mode(module), torch.enable_grad(), without_activations:
             nodes.append(batch.forward(module.train(is_training)).outputs.grad_fn)
-    for name, instead in _INSTEAD.items():
+    for name in endings:
         if {name} in map(_last_operations, nodes):
             raise ConfigError(
-                f"model: {type(module).__name__} ends in a {name.lower()}, but problem.loss={loss} and the metrics "
-                f"take logits; remove the {name.lower()}, or {instead}"
+                f"model: {type(module).__name__} ends in a {name.lower()}, but problem.loss={loss.name} and the "
+                f"metrics take logits; remove the {name.lower()}{_INSTEAD.get(name, '')}"
             )
+
+
+def _wrong_endings(loss: Measure) -> list[str]:
+    """Return the operations whose results are no logits for a loss.
+
+    Those of a log-sigmoid are never positive, so they always say no. Cross-entropy only compares them, and can learn.
+    """
+    if not loss.is_named:
+        is_binary = isinstance(loss.function, nn.BCEWithLogitsLoss) or loss.function is binary_cross_entropy_with_logits
+        return ["LogSigmoid"] if is_binary else []
+    if loss.name in ("binary", "discrete_hazard"):
+        return ["Sigmoid", "Softmax", "LogSigmoid"]
+    return ["Sigmoid", "Softmax"] if loss.name in ("cross_entropy", "weighted_cross_entropy") else []
 
 
 def _last_operations(node: Any) -> set[str]:
     """Return the names of the last operations that have changed the values at a node of autograd."""
     name = "" if node is None else node.name().partition("Backward")[0]
+    if name == "Log" and _last_operations(node.next_functions[0][0]) == {"Sigmoid"}:
+        return {"LogSigmoid"}
     if name not in _SAME_VALUES:
         return {name}
     return {each for earlier, _ in node.next_functions for each in _last_operations(earlier)}

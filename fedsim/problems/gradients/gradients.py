@@ -163,14 +163,14 @@ class Gradients:
 
     def for_thread(self) -> Gradients:
         """Return a copy with a module of its own, which shares nothing that training changes."""
-        self.flat.bind(self.flat.values)  # resets the counters, which the copy takes for initial values
+        self.flat.rewind()  # the copy takes the counters for their initial values
         return replace(self, flat=copy.copy(self.flat), features=copy.copy(self.features))
 
     def to_device(self, device: torch.device, module: nn.Module | None = None) -> Gradients:
         """Return a copy on a device; with ``module``, if this is a copy of the module that is there already."""
         flat = self.flat
         if module is None:
-            flat.bind(flat.values)  # as in `for_thread`
+            flat.rewind()  # as in `for_thread`
             module = copy_to_device(flat.module, device)
         call = flat.call if device.type == "cpu" else flat.call.on_gpu(module)
         there = FlatModule(

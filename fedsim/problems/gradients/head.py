@@ -17,7 +17,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.sharing import declared_last
-from fedsim.problems.torch_modules.modules import evaluation_mode
+from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
 
 PRODUCTS = ("linear", "bilinear", "matmul", "rmatmul", "mm", "mv", "addmm", "einsum", "conv1d", "conv2d", "conv3d")
 """Operations that make a layer of their weights, also if these have a single row."""
@@ -57,7 +57,7 @@ def private_parameters(module: nn.Module, private: str, examples: Tensor | None 
 def _head(module: nn.Module, examples: Tensor | None) -> set[str]:
     """Return the names of the parameters of the head, including frozen ones."""
     if examples is not None:
-        with evaluation_mode(module):
+        with evaluation_without_trace(module):
             if names := head_names(module, examples):
                 return names
     last_layer, names = declared_last(module)

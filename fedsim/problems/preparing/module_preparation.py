@@ -14,16 +14,18 @@ from torch import Tensor, nn
 from fedsim.core.errors import ConfigError, error_text, warn_once
 from fedsim.core.messages.name_lists import shortened
 from fedsim.core.randomness import Randomness, torch_seeded
+from fedsim.core.state_dicts import packed
 from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
 from fedsim.problems.checks.form_choice import FormChoice
+from fedsim.problems.checks.further_outputs import FurtherOutputsError, check_output_count, check_renumbering
 from fedsim.problems.checks.leak_trials import check_averaged_buffer, naming_leaks
 from fedsim.problems.checks.module_mistakes import (
     check_logits,
-    check_renumbering,
-    how_to_keep_labels,
     warn_of_training_step,
 )
+from fedsim.problems.checks.tensor_checks import check_dtypes, check_overlaps
+from fedsim.problems.checks.trial_traces import undo_trials
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, try_evaluation
 from fedsim.problems.evaluating.evaluator import ForwardCost, forward_cost
 from fedsim.problems.examples.data_use import has_own_model
@@ -38,11 +40,11 @@ from fedsim.problems.scoring.output_kinds import is_loss_of_kind, output_kind
 from fedsim.problems.scoring.predictions import Predictions, predictions_for
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import ModuleCall, TrialError
-from fedsim.problems.torch_modules.causality import check_targets_unseen, without_second_shift
-from fedsim.problems.torch_modules.frozen import train_below_adapters
+from fedsim.problems.torch_modules.causality import CONFIRMING_EXAMPLES, check_targets_unseen, without_second_shift
+from fedsim.problems.torch_modules.frozen import saved_state, train_below_adapters
+from fedsim.problems.torch_modules.layer_state import LayerState
 from fedsim.problems.torch_modules.module_checks import (
     SideEffects,
-    buffer_values,
     changed_tensors,
     check_module,
     check_output_is_used,
@@ -110,24 +112,24 @@ def try_module(
     if call.shift and not own_loss:
         call = without_second_shift(module, call, *_labelled_trial(train_x, data))
     has_outputs = _has_outputs(module, call, examples, targets)
+    batch, predictions = Batch(examples, targets, call, loss, floating_dtype(module)), None
     # A user's loss function may take outputs of any shape.
     is_free = callable(problem.loss) or not has_outputs
-    shape = None if is_free else kind.output_shape(targets, output_count(problem, data))
     are_rows, is_sequence = has_outputs and not data.is_lazy, data.targets == "sequence"
-    check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes=is_sequence)
-    batch, predictions = Batch(examples, targets, call, loss, floating_dtype(module)), None
     try:
+        shape = None if is_free else kind.output_shape(targets, output_count(problem, data))
+        check = partial(check_module, module, examples, shape, call, targets, are_rows, more_classes=is_sequence)
         with naming_leaks(module, batch, train_x):
             effects = check()
-    except TrialError as error:
-        if shape == (data.classes,) and (remedy := how_to_keep_labels(module, batch, data)):
-            raise TrialError(f"{error}; {remedy}") from error.__cause__
+    except ConfigError:
+        if not is_free and has_own_model(problem) and problem.loss != "binary":
+            check_output_count(module, batch, data)
         raise
     check_averaged_buffer(module, batch, effects.changed_buffers)
-    if is_sequence:
-        check_targets_unseen(module, call, *_labelled_trial(train_x, data))
     if call.own_loss:
         loss = MODEL_LOSS
+        if not has_outputs:
+            check_renumbering(module, batch, data)
     elif callable(problem.loss):
         with evaluation_mode(module):
             outputs, aligned = call(module, examples, targets)[:2]
@@ -137,6 +139,10 @@ def try_module(
         check_renumbering(module, replace(batch, _loss=loss), data)
         if data.classes:
             problem._label_fit = problem._label_fit.with_loss(loss, data.classes, outputs.numel() // aligned.numel())
+    if is_sequence:
+        classes_first = predictions is not None and predictions.classes_first
+        read_more = partial(_labelled_trial, train_x, data, CONFIRMING_EXAMPLES)
+        check_targets_unseen(module, call, *_labelled_trial(train_x, data), classes_first, read_more)
     return TriedModule(call, (examples, targets), loss, effects, check, has_outputs, predictions)
 
 
@@ -158,32 +164,36 @@ def prepare_module(
         module = without_hub_kernels(build_module(problem, data))
         if problem._trains_below_adapters:
             train_below_adapters(module)
-        dtype, weights, buffers = floating_dtype(module), trained_values(module), buffer_values(module)
+        check_dtypes(module)
+        dtype, weights, state = floating_dtype(module), trained_values(module), LayerState(module)
         train_x, test_x = inputs_for(module, data)
         try:
             tried = attempt(module, train_x, test_x)
-        except TrialError:
-            _RETURNED_MODULES.discard(module)  # it is not trained, and may be tried with other inputs
+        except (TrialError, FurtherOutputsError):
+            _RETURNED_MODULES.discard(module)  # it is not trained, and may be tried with other inputs or labels
+            state.restore(state.changed())
             raise
     call, (examples, targets) = tried.call, tried.batch
-    # Lazy layers have made their buffers in the meantime.
-    buffers = {name: buffers.get(name, module.get_buffer(name).clone()) for name in tried.effects.changed_buffers}
     limit, returns_outputs = try_evaluation(module, call, examples, targets)
     if returns_outputs and call.output is not None:
         check_output_is_used(module, call, examples, targets)
         returns_outputs = False
     cost = forward_cost(module, call, examples, targets)
     is_initialised = _keeps_first_change(module, weights, tried)
-    _restore_statistics(module, buffers, tried)
-    del weights
+    batch = Batch(examples, targets, call, tried.loss, dtype)
+    changing = {*tried.effects.changed_buffers, *undo_trials(module, state, batch, changed_tensors(module, weights))}
+    changed_buffers = [name for name, _ in module.named_buffers() if name in changing]
+    del weights, state
+    check_dtypes(module, changed_buffers)
+    packed(saved_state(module))  # rejects what the model's file cannot hold
     if problem.compile and data.is_lazy:
         raise ConfigError(f"problem.compile=true: needs examples in one tensor, {data.name} is read in batches")
     if problem.precision == "bfloat16" and dtype is not torch.float32:
         name = str(dtype).removeprefix("torch.")
         raise ConfigError(f"problem.precision=bfloat16: needs a model of float32 parameters, this one's are {name}")
-    if has_own_model(problem) and tried.loss.is_named:
-        check_logits(module, Batch(examples, targets, call, tried.loss, dtype), tried.loss.name)
-    flat = FlatModule(module, problem.precision, problem.compile, tried.loss, tried.effects.changed_buffers, call)
+    if has_own_model(problem):
+        check_logits(module, batch, tried.loss)
+    flat = FlatModule(module, problem.precision, problem.compile, tried.loss, changed_buffers, call)
     return PreparedModule(
         flat, train_x, test_x, flat.batch(examples, targets), tried.effects.draws, tried.has_outputs, returns_outputs,
         is_initialised, tried.predictions, limit, cost,
@@ -194,6 +204,7 @@ def build_module(problem: Any, data: Dataset) -> nn.Module:
     """Return a new module, according to the problem's setting ``model``."""
     model = problem.model
     if isinstance(model, nn.Module):
+        check_overlaps(model)  # before a copy hides them
         module = in_main_memory(model)
         return copy_module(module, share_frozen=True, stands_in=True) if module is model else module
     if isinstance(model, Model):
@@ -214,6 +225,7 @@ def build_module(problem: Any, data: Dataset) -> nn.Module:
             raise ConfigError("model: the function gave a module that was trained before; it must make a new one")
     if not isinstance(module, nn.Module):
         raise ConfigError(f"model: made a {type(module).__name__}, not a torch module")
+    check_overlaps(module)
     _RETURNED_MODULES.add(module)
     return in_main_memory(module)
 
@@ -240,11 +252,11 @@ def output_count(problem: Any, data: Dataset) -> int:
     return output_kind(data.targets).outputs(data, problem.loss)
 
 
-def _labelled_trial(train_x: Tensor | Examples, data: Dataset) -> tuple[Any, Tensor]:
+def _labelled_trial(train_x: Tensor | Examples, data: Dataset, count: int = 4) -> tuple[Any, Tensor]:
     """Some training examples with their own targets, in the form that the module takes."""
     if isinstance(train_x, Examples):
-        return train_x.read(train_x.some_rows())
-    return train_x[:4].clone(), data.train_y[:4]
+        return train_x.read(train_x.some_rows(count))
+    return train_x[:count].clone(), data.train_y[:count]
 
 
 def _has_outputs(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> bool:
@@ -271,18 +283,6 @@ def _keeps_first_change(module: nn.Module, weights: dict[str, Tensor], tried: Tr
         return True
     restore_values(module, weights)
     return False
-
-
-def _restore_statistics(module: nn.Module, buffers: dict[str, Tensor], tried: TriedModule) -> None:
-    """Restore the ``buffers`` of the layers in which every evaluation changes one."""
-    if not changed_tensors(module, buffers):
-        return
-    before, weights = buffer_values(module), trained_values(module)
-    with evaluation_mode(module):
-        tried.call(module, *tried.batch)
-    layers = {name.rpartition(".")[0] for name in changed_tensors(module, before)}  # others were initialised from data
-    initial = {name: each for name, each in buffers.items() if name.rpartition(".")[0] in layers}
-    restore_values(module, weights | before | initial)
 
 
 def setting_against_layers(problem: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +15,10 @@ from fedsim.data.batching.batches import Inputs, map_tensors, tensors_in
 from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import is_huggingface
-from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
+from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
+from fedsim.problems.torch_modules.modules import copy_module
+
+CONFIRMING_EXAMPLES = 64
 
 
 def tokens_in(inputs: Any) -> Tensor | None:
@@ -45,8 +49,19 @@ def without_second_shift(module: nn.Module, call: ModuleCall, inputs: Any, label
     return call
 
 
-def check_targets_unseen(module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor) -> None:
-    """Reject a language model whose outputs depend on their targets. Warn of other modules, which may be meant so."""
+def check_targets_unseen(
+    module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, classes_first: bool,
+    read_more: Callable[[], tuple[Any, Tensor]],
+) -> None:  # fmt: skip
+    """Reject a language model whose outputs depend on their targets.
+
+    Args:
+        module: the module.
+        call: how it is called.
+        inputs, labels: a few examples.
+        classes_first: whether the outputs are ``[n, classes, positions]``.
+        read_more: returns ``CONFIRMING_EXAMPLES`` examples, since a few tags may equal the next tokens by chance.
+    """
     tokens, name = tokens_in(inputs), type(getattr(module, "get_base_model", lambda: module)()).__name__
     offset, is_pretrained = label_offset(tokens, labels), is_huggingface(module)
     if tokens is None or getattr(getattr(module, "config", None), "is_encoder_decoder", False):
@@ -62,27 +77,29 @@ def check_targets_unseen(module: nn.Module, call: ModuleCall, inputs: Any, label
         if not is_pretrained:  # such as an autoencoder
             return
         problem = "gets the tokens as labels, and does not shift them"
-    elif _sees_later_tokens(module, call, inputs, labels, tokens):
+    elif _sees_later_tokens(module, call, inputs, labels, tokens, classes_first):
         problem = "is not causal, its outputs depend on later tokens"
     else:
         return
-    line = f"model: {name} {problem}, so it sees what it must predict; "
-    if not is_pretrained:
-        line += "mask the later positions"
-    else:
-        line += "take a causal language model, such as distilbert/distilgpt2, or for tags of words set data.tags"
-    if is_pretrained or call.shift:
-        raise ConfigError(line)
-    warn_once(line)
+    more_inputs, more_labels = read_more()
+    if label_offset(tokens_in(more_inputs), more_labels) is None:
+        return
+    remedy = "use a causal mask or one direction; if it may read ahead, train it by a fedsim.StepProblem (problem=step)"
+    if is_pretrained:
+        remedy = "take a causal language model, such as distilbert/distilgpt2, or for tags of words set data.tags"
+    raise ConfigError(f"model: {name} {problem}, so it sees what it must predict; {remedy}")
 
 
-def _sees_later_tokens(module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, tokens: Tensor) -> bool:
+def _sees_later_tokens(
+    module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, tokens: Tensor, classes_first: bool
+) -> bool:
     """Return whether the first output with a target changes with the tokens after it. A prompt may be read at once."""
     module = copy_module(module, share_frozen=True)  # a forward pass may change weights
 
     def outputs(given: Tensor) -> Any:
-        with seeded(0), evaluation_mode(module):
-            return call(module, map_tensors(inputs, lambda each: given if each is tokens else each), labels).outputs
+        with seeded(0), evaluation_without_trace(module):
+            found = call(module, map_tensors(inputs, lambda each: given if each is tokens else each), labels).outputs
+        return found.movedim(1, -1) if classes_first else found
 
     has_target = (labels[:, 1:] if call.shift else labels[:, :-1]) != IGNORED
     if isinstance(inputs, Inputs) and getattr(inputs.kwargs.get("attention_mask"), "shape", None) == tokens.shape:

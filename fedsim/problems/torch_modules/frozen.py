@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError, warn_once
@@ -16,6 +15,9 @@ from fedsim.data.hashing import content_sha256
 
 HUGGINGFACE_CLASSES = {"PreTrainedModel": "transformers", "PeftModel": "peft", "PeftMixedModel": "peft"}
 """The base classes of Hugging Face's models, with their packages."""
+
+EXTRA_STATE = "_extra_state"
+"""How the name of a result of ``get_extra_state`` ends in a ``state_dict``."""
 
 FROZEN_HASH = "frozen_sha256"
 """Key of the hash of the frozen weights, in a run's identity and in the metadata of a file that lacks them."""
@@ -118,19 +120,29 @@ def _is_dense(tensor: Tensor) -> bool:
     return not tensor.is_sparse and tensor.is_contiguous()
 
 
-def saved_state(module: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors that a run saves, not as copies: the ``state_dict``, for Hugging Face without frozen ones.
+def has_extra_state(layer: nn.Module) -> bool:
+    """Return whether a layer defines both ``get_extra_state`` and ``set_extra_state``."""
+    kind = type(layer)
+    has_getter = kind.get_extra_state is not nn.Module.get_extra_state
+    return has_getter and kind.set_extra_state is not nn.Module.set_extra_state
 
-    Sparse buffers are left out, because safetensors has no format for them.
-    """
-    left_out = frozen_parameters(module) if is_huggingface(module) else {}
-    tensors = {name: each for name, each in module.state_dict().items() if isinstance(each, Tensor)}
-    return {name: each for name, each in tensors.items() if each.layout is torch.strided and name not in left_out}
+
+def saved_state(module: nn.Module) -> dict[str, Any]:
+    """Return what a run saves, not as copies: the ``state_dict``, for Hugging Face without the frozen weights."""
+    state = module.state_dict()
+    left_out = set(frozen_parameters(module)) if is_huggingface(module) else set()
+    if others := [name for name, each in state.items() if name.endswith(EXTRA_STATE) and not isinstance(each, Tensor)]:
+        for prefix, layer in module.named_modules(remove_duplicate=False):
+            name = f"{prefix}.{EXTRA_STATE}".removeprefix(".")
+            if name in others and not has_extra_state(layer):  # without a setter, load_state_dict would reject it
+                left_out.add(name)
+    return {name: each for name, each in state.items() if name not in left_out}
 
 
 def tied_names(module: nn.Module) -> list[list[str]]:
     """Return the names of each parameter or buffer that has several names."""
     names: dict[int, list[str]] = {}
     for name, each in module.state_dict(keep_vars=True).items():
-        names.setdefault(id(each), []).append(name)
+        if isinstance(each, Tensor):
+            names.setdefault(id(each), []).append(name)
     return [each for each in names.values() if len(each) > 1]

@@ -23,6 +23,7 @@ from fedsim.problems.examples.training_set import client_batch
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
 from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
+from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
 from fedsim.problems.torch_modules.modules import evaluation_mode
 from fedsim.problems.torch_modules.scripted import is_scripted
 
@@ -88,7 +89,7 @@ def before_head(problem: Supervised) -> FeatureLayer | None:
     """Return where the input of the head can be read; None if the head is not found."""
     module = gradients_of(problem).flat.module
     if module not in _HEADS:
-        with evaluation_mode(module):
+        with evaluation_without_trace(module):
             _HEADS[module] = _find_head(module, _trial_batch(problem))
     return _HEADS[module]
 
@@ -220,7 +221,7 @@ def check_features(problem: Problem, layer: str | None, setting: str) -> int:
         raise ConfigError(f"problem: {type(problem).__name__} has no torch module with features; take classification")
     module, place = gradients_of(problem).flat.module, feature_layer(problem, layer, setting)
     given = f"{setting}={'null' if layer is None else layer}"
-    with evaluation_mode(module), torch.enable_grad(), reading(module, {place}) as found:
+    with evaluation_without_trace(module), torch.enable_grad(), reading(module, {place}) as found:
         _trial_batch(problem).outputs(module)
     if place not in found:
         raise ConfigError(f"{given}: the model does not call this layer, or it returns no tensor; take another one")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+from fedsim.core.state_dicts import packed
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.simulation.engine import Simulation
 
@@ -16,7 +17,7 @@ ROW_BYTES = 60
 
 def result_bytes(sim: Simulation, checkpoint: CheckpointSchedule, rows: float, state: float) -> float:
     """Return the size of a complete run's folder, given the rows of its tables and the size of a checkpoint."""
-    model = sum(each.nbytes for each in sim.problem.saved_tensors(sim.current.cpu()).values())
+    model = sum(each.nbytes for each in packed(sim.problem.saved_tensors(sim.current.cpu())).tensors.values())
     versions = 2 if sim.evaluation.every and sim.evaluation.best.metric else 1  # the final model and the best one
     models = versions * (1 + sim.clients if checkpoint.own_models else 1)
     size: float = SMALL_FILES + ROW_BYTES * (rows + sim.clients) + models * model

@@ -11,10 +11,12 @@ from fedsim.communication.privacy import Privacy
 from fedsim.core.errors import warn_once
 from fedsim.core.randomness import Randomness
 from fedsim.core.records.release_keys import DRAWN_NUMBERS
+from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.preprocessing.fitting import Fit
 from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model
+from fedsim.problems.checks.further_outputs import numbered_as
 from fedsim.problems.examples.held_out import GivenSplit, split_seed
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.uses.optimized_copies import try_optimizer
@@ -22,7 +24,7 @@ from fedsim.problems.uses.run_needs import Arithmetic, RunNeeds, take_needs
 from fedsim.runs.limits import load_continuable
 from fedsim.runs.preparation.convolutions import offer_convolutions
 from fedsim.runs.provenance.initial_tests import split_to_keep
-from fedsim.runs.trained.saved_encoding import prepare_encoded
+from fedsim.runs.trained.saved_encoding import has_started, prepare_encoded, read_saved
 from fedsim.strategy import Strategy
 from fedsim.training.native import kernel_for
 
@@ -58,7 +60,8 @@ def prepare_problem(
         vars(problem)["_given_split"] = split or split_to_keep(problem, clients, randomness.seed, initial, resumed)
     if isinstance(problem, LabelledProblem):
         problem._sorts_names = not isinstance(resumed, Path) or DRAWN_NUMBERS not in load_continuable(resumed).manifest
-    prepare_encoded(problem, clients, randomness, initial, resumed, fit)
+    with numbered_as(_encoding_of(resumed)):
+        prepare_encoded(problem, clients, randomness, initial, resumed, fit)
     if not isinstance(resumed, Path) and (seed := split_seed(problem)) is not None and split is None:
         warn_once(f"initial={initial}: takes partition.seed={seed} from its run, to hold out the same examples")
     if arithmetic.winograd:
@@ -67,6 +70,14 @@ def prepare_problem(
         _flush_subnormals(problem)
     for rule in strategy.jobs.values():
         try_optimizer(rule, problem)
+
+
+def _encoding_of(resumed: Any) -> Encoding | None:
+    """Return the encoding whose classes a resumed run keeps; None for a new run."""
+    if not has_started(resumed):
+        return None
+    saved = read_saved(resumed)
+    return Encoding() if saved is None else saved.encoding
 
 
 def _flush_subnormals(problem: Problem) -> None:

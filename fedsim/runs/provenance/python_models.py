@@ -11,6 +11,7 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from fedsim.core.file_format import PART
 from fedsim.runs.results import Run
 from fedsim.runs.settings import find_setting, is_command, record_of
 
@@ -65,14 +66,17 @@ def _weights(run: Run) -> str | None:
 
 
 def _shapes(run: Run) -> dict[str, list[int]]:
-    """Return the shapes of the final model by name, without reading its values; empty if there is no such model."""
+    """Return the shapes of the final model's dense tensors, without reading them; empty if there is no such model."""
     if "model" in run.in_memory:
-        return {name: list(tensor.shape) for name, tensor in sorted(run.in_memory["model"].items())}
+        from fedsim.core.state_dicts import is_stored_by_name  # imports torch, which this run has loaded
+
+        state = run.in_memory["model"]
+        return {name: list(state[name].shape) for name in sorted(state) if is_stored_by_name(state[name])}
     if run.path is None or not (run.path / "model.safetensors").is_file():
         return {}
     try:
         with safe_open(run.path / "model.safetensors", framework="numpy") as file:
-            return {name: file.get_slice(name).get_shape() for name in sorted(file.keys())}
+            return {name: file.get_slice(name).get_shape() for name in sorted(file.keys()) if not name.startswith(PART)}
     except (OSError, SafetensorError):
         return {}
 

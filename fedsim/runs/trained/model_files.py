@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedsim.core.disk.files import open_plain, write
 from fedsim.core.errors import FedsimError, error_text
+from fedsim.core.state_dicts import DamagedStateError, is_stored_by_name, packed, unpacked
 from fedsim.data.preprocessing.fitting import Fit
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.pretrained.hub import quietly
@@ -41,22 +42,25 @@ def write_model(path: Path, problem: Problem, model: Tensor, frozen_sha256: str 
     if isinstance(problem, LabelledProblem) and problem.encoding:  # for a copy of the file, without its encoding
         fit = Fit.of(problem.encoding)
         metadata |= {name: "true" for name in ("scales_features", "scales_targets") if getattr(fit, name)}
-    write(path, _file_parts(problem.saved_tensors(model), metadata))
+    content = packed(problem.saved_tensors(model))
+    write(path, _file_parts(content.tensors, metadata | content.metadata))
 
 
-def read_model_file(path: Path) -> dict[str, Tensor]:
+def read_model_file(path: Path) -> dict[str, Any]:
     """Return the state dict in a safetensors file.
 
     Raises:
         FedsimError: if the file cannot be read.
     """
-    from safetensors import SafetensorError
+    from safetensors import SafetensorError, safe_open
     from safetensors.torch import load_file
 
     try:
         open_plain(path).close()  # a pipe would never end
-        return load_file(path)
-    except (OSError, SafetensorError) as error:
+        with safe_open(path, "pt") as file:
+            metadata = file.metadata() or {}
+        return unpacked(load_file(path), metadata)
+    except (OSError, SafetensorError, DamagedStateError) as error:
         raise FedsimError(f"{path}: cannot be read ({error_text(error)})") from None
 
 
@@ -89,17 +93,16 @@ def _dtype_name(dtype: torch.dtype) -> str:
     return str(json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])["x"]["dtype"])
 
 
-def final_tensors(problem: Problem, model: Tensor, file: Path | None) -> dict[str, Tensor]:
+def final_tensors(problem: Problem, model: Tensor, file: Path | None) -> dict[str, Any]:
     """Return the tensors of a model ``[d]`` for the result of a run, given the file to which it was written, if any."""
     model = model.cpu()
     module = problem.loaded_module(model)
     frozen = {} if module is None or is_huggingface(module) else frozen_parameters(module)
-    if file is not None and sum(each.nbytes for each in frozen.values()) > COPIED_BYTES:
-        from safetensors.torch import load_file
-
-        mapped = load_file(file)  # takes memory only for the tensors that are used
+    if file is not None and sum(each.nbytes for each in packed(frozen).tensors.values()) > COPIED_BYTES:
+        mapped = read_model_file(file)  # takes memory only for the tensors that are used
         return {name: mapped[name] for name in problem.saved_tensors(model)}
-    return {name: each.contiguous() for name, each in problem.state_dict(model).items()}
+    state = problem.state_dict(model)
+    return state | {name: each.contiguous() for name, each in state.items() if is_stored_by_name(each)}
 
 
 def write_pretrained(folder: Path, problem: Problem, model: Tensor, twin: Path | None = None) -> None:

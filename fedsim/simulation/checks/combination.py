@@ -18,11 +18,14 @@ from fedsim.devices import System
 from fedsim.local_rules import PersonalModel
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.architectures import architectures_of
-from fedsim.problems.base import Details, details_of
+from fedsim.problems.base import BatchStatistics, Details, details_of
 from fedsim.simulation.selection import Selection
 from fedsim.simulation.state.run_state import RunState
 from fedsim.simulation.state.waiting import has_mirrored_vector
 from fedsim.strategy import Asynchronous, Peers, Strategy, Synchronous
+
+_ANY_STATISTICS = BatchStatistics("those of BatchNorm", "use GroupNorm or LayerNorm")
+"""For a problem that has running statistics, but no torch module."""
 
 
 @dataclass(frozen=True)
@@ -198,6 +201,7 @@ class Combination:
             "local_choice": self.choices.get("local", type(self.local).__name__),
             "rule": type(self.strategy.aggregator).__name__,
             "loss": self.details.joint_loss(),
+            "statistics": self.details.batch_statistics() or _ANY_STATISTICS,
             "direction": self.compression.direction,
             "feedback": self.compression.feedback,
             "dropout": f"{self.system.faults.dropout:g}",

@@ -119,18 +119,19 @@ RULES: dict[str, tuple[Conflict, ...]] = {
     ),
     "running statistics": (
         Conflict(
-            lambda run: run.protects_examples and run.details.has_batch_statistics(),
-            "privacy=examples: the model has BatchNorm or other running statistics, which mix examples and get no "
-            "noise; use GroupNorm (model.norm=group in our ResNets and VGG) or LayerNorm",
+            lambda run: run.protects_examples and run.details.batch_statistics(),
+            "privacy=examples: the model has BatchNorm or other running statistics, such as {statistics.name}, which "
+            "mix examples and get no noise; {statistics.remedy}",
         ),
         Conflict(
             lambda run: run.problem.layout.statistics and run.privacy.active,
-            "privacy: must be none, the model's running statistics are sent without noise; or set "
-            "problem.buffers=local, or use GroupNorm (model.norm=group in our ResNets and VGG)",
+            "privacy: must be none, the model's running statistics are sent without noise, such as {statistics.name}; "
+            "{statistics.remedy}; or set problem.buffers=local problem.client_test=0.2",
         ),
         Conflict(
             lambda run: run.problem.layout.statistics and run.strategy.adds_noise,
-            "problem.buffers=average: {strategy} would send running statistics without noise; take local",
+            "problem.buffers=average: {strategy} would send running statistics without noise, such as "
+            "{statistics.name}; {statistics.remedy}; or set problem.buffers=local problem.client_test=0.2",
         ),
         Conflict(
             lambda run: run.problem.layout.statistics and run.compression.active and isinstance(run.strategy, Peers),

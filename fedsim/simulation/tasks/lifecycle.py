@@ -570,6 +570,8 @@ class Lifecycle:
 
     def _fail(self, task: LiveTask, error: TaskError) -> None:
         """End the run because client code raised an error, or only lose the task, depending on ``faults.on_error``."""
+        if error.unfrozen is not None:
+            raise error.unfrozen
         text = f"{type(self.sim.strategy).__name__}: {error}"
         if error.fatal or self.sim.system.faults.on_error == "fail":
             shown = copy.copy(error)  # `release` takes the cause from the original

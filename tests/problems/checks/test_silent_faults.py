@@ -39,27 +39,15 @@ def by_step(model, step, items=X):
     return by_fedsim(StepProblem(Dataset.from_items(items, items, clients=PARTS), model, Natural(), step, validation=0))
 
 
-@pytest.mark.parametrize("settings", [{"loss": nn.CrossEntropyLoss()}, {"kind": StepProblem, "step": classify}])
-def test_renumbered_labels_are_rejected(settings, caplog):
-    start = nn.Linear(3, 4)
-    assert_same_weights(by_fedsim(problem_of(start, classes=4, **settings)), by_loop(start, PAIRS, classify))
-    by_fedsim(problem_of(nn.Linear(3, 3), **settings))
-    assert not warnings_in(caplog)
-    with pytest.raises(ConfigError, match=r"label 3 would train the output 2.*classes=4"):
-        by_fedsim(problem_of(start, **settings))
-
-
 def test_a_loss_that_only_compares_labels_gets_no_warning(caplog):
     def attract(model, batch):
         return (model(batch[0]) @ model(batch[0]).T)[batch[1][:, None] == batch[1]].mean()
 
-    by_fedsim(problem_of(nn.Linear(3, 8), StepProblem, step=attract))
+    assert by_fedsim(problem_of(nn.Linear(3, 8), StepProblem, step=attract)).manifest["label_names"] == [1, 2, 3]
     assert not warnings_in(caplog)
 
 
-def test_the_refusal_of_further_outputs_names_a_remedy_that_all_readers_take():
-    with pytest.raises(ConfigError, match="pass classes=4"):
-        by_fedsim(problem_of(nn.Linear(3, 4)))
+def test_all_readers_take_a_number_of_classes():
     frame = pd.DataFrame({"x": X[:, 0], "label": Y})
     for data in (
         Dataset.from_arrays(X, Y, X, Y, classes=4),

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from support import hashes, interrupted
 from torch import Tensor, nn
 from torch.nn import functional
@@ -224,10 +225,10 @@ def test_weights_are_unfrozen_by_another_run(tmp_path: Path) -> None:
         net.body.requires_grad_(net.calls > 8)
         return net.head(net.body(x))
 
-    first, _ = simulate(lambda: Net(unfreezing), out=tmp_path)
-    assert "body.0.weight was unfrozen during the run" in (tmp_path / "run.log").read_text()
+    with pytest.raises(fedsim.ConfigError, match=r"body\.0\.weight was unfrozen during the run"):
+        simulate(lambda: Net(unfreezing), out=tmp_path)
+    first = load_file(tmp_path / "model.safetensors")
     second, _ = simulate(
         lambda: Net(lambda net, x: net.head(net.body(x))).requires_grad_(), initial=tmp_path / "model.safetensors"
     )
-    assert second.metrics["loss"].iloc[0] == pytest.approx(first.metrics["loss"].iloc[-1])
-    assert not second.model["body.0.weight"].equal(first.model["body.0.weight"])
+    assert not second.model["body.0.weight"].equal(first["body.0.weight"])

@@ -40,15 +40,47 @@ def run_on(model, tokens, labels):
     return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=1), clients=1, cohort=1)
 
 
-def test_a_module_that_reads_ahead_is_found(caplog):
+def test_a_module_that_reads_ahead_is_found():
     run_on(WithLoss(both_ways=False), TOKENS, TOKENS)
     run_on(Recurrent(both_ways=False), TOKENS[:, :-1], TOKENS[:, 1:])
     run_on(Recurrent(both_ways=True), TOKENS, TOKENS % 2)
-    assert "not causal" not in caplog.text
-    run_on(Recurrent(both_ways=True), TOKENS[:, :-1], TOKENS[:, 1:])
-    assert "Recurrent is not causal" in caplog.text
+    with pytest.raises(fedsim.ConfigError, match="Recurrent is not causal"):
+        run_on(Recurrent(both_ways=True), TOKENS[:, :-1], TOKENS[:, 1:])
     with pytest.raises(fedsim.ConfigError, match="WithLoss is not causal"):
         run_on(WithLoss(both_ways=True), TOKENS, TOKENS)
+
+
+class Convolved(nn.Module):
+    """Returns ``[n, classes, positions]``, as the losses of torch take them."""
+
+    def __init__(self, ahead):
+        super().__init__()
+        self.table, self.layer, self.ahead = nn.Embedding(16, 4), nn.Conv1d(4, 16, 3), ahead
+
+    def forward(self, x):
+        return self.layer(nn.functional.pad(self.table(x).mT, (2 - self.ahead, self.ahead)))
+
+
+def run_on_arrays(model, tokens, labels, kind=fedsim.Classification, **settings):
+    data = fedsim.Dataset.from_arrays(tokens, labels, tokens, labels, targets="sequence")
+    problem = kind(data, model, targets="sequence", **settings)
+    return fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=1), clients=1, cohort=1)
+
+
+@pytest.mark.parametrize("positions", [6, 16])  # as many as classes, too
+def test_outputs_may_have_the_classes_first(positions):
+    tokens = torch.randint(16, (10, positions + 1), generator=torch.Generator().manual_seed(0))
+    pair = tokens[:, :-1], tokens[:, 1:]
+    run_on_arrays(Convolved(ahead=0), *pair, loss=nn.CrossEntropyLoss())
+    with pytest.raises(fedsim.ConfigError, match=r"Convolved is not causal.*StepProblem"):
+        run_on_arrays(Convolved(ahead=1), *pair, loss=nn.CrossEntropyLoss())
+    run_on_arrays(Convolved(ahead=1), *pair, fedsim.StepProblem, step=lambda net, xy: cross_entropy(net(xy[0]), xy[1]))
+
+
+def test_tags_may_equal_the_next_tokens_in_the_first_examples():
+    tags = TOKENS[:, 1:].clone()
+    tags[4:] %= 2
+    run_on_arrays(Recurrent(both_ways=True), TOKENS[:, :-1], tags)
 
 
 def test_padding_gets_no_tags():

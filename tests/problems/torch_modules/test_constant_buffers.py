@@ -79,8 +79,8 @@ class Graph(nn.Module):
 def test_a_sparse_buffer_gives_the_model_of_a_dense_one(layout: torch.layout, tmp_path: Path) -> None:
     sparse, expected = partial(Graph, layout), simulate(partial(Graph, torch.strided)).model
     run = interrupted(partial(simulate, sparse), tmp_path / "run", lambda sim: sim.round == 1)
-    del expected["adjacency"]
-    torch.testing.assert_close(run.model, expected)
+    assert run.model["adjacency"].layout is layout
+    torch.testing.assert_close({name: each.to_dense() for name, each in run.model.items()}, expected)
     again = simulate(sparse, initial=tmp_path / "run" / "model.safetensors")
     assert again.metrics.loss.iloc[0] == run.metrics.loss.iloc[-1]
 
