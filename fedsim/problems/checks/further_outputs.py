@@ -49,10 +49,15 @@ def check_output_count(module: nn.Module, batch: Batch, data: Dataset) -> None:
         raise FurtherOutputsError(count)
 
 
-def check_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
-    """As :func:`check_output_count`, for a user's loss or step. These take any outputs, which may be no classes."""
+def check_renumbering(module: nn.Module, batch: Batch, data: Dataset, hides_outputs: bool = False) -> None:
+    """As :func:`check_output_count`, for a user's loss or step. These take any outputs, which may be no classes.
+
+    A module that ``hides_outputs`` returns only its loss. It needs a class for each label that this loss accepts.
+    """
     labels, form = given_form(data).values, batch._loss.form
-    if not labels or (form and form.values) or not (count := _further_outputs(module, batch, data)):
+    if not labels or (form and form.values):
+        return
+    if not (count := _further_outputs(module, batch, data, max(labels) + 1 if hides_outputs else 0)):
         return
     # A loss that only compares labels, as a contrastive one does, is the same for any numbers.
     classes = len(labels) - 1 - torch.arange(len(batch)) % 2
@@ -61,11 +66,11 @@ def check_renumbering(module: nn.Module, batch: Batch, data: Dataset) -> None:
         raise FurtherOutputsError(count)
 
 
-def _further_outputs(module: nn.Module, batch: Batch, data: Dataset) -> int | None:
+def _further_outputs(module: nn.Module, batch: Batch, data: Dataset, if_unknown: int = 0) -> int | None:
     """Return the number of a module's outputs, if each label has one and the data may get a class for each."""
     if not (labels := _labels(data)) or min(labels) < 0:
         return None
-    count = 0
+    count = if_unknown
     with suppress(Exception), restoring(module, batch._loss.function), evaluation_mode(module):
         outputs = batch.forward(module).outputs
         _, count = (module(batch.inputs.clone()) if outputs is None else outputs).shape  # a step need not return them

@@ -129,7 +129,7 @@ def try_module(
     if call.own_loss:
         loss = MODEL_LOSS
         if not has_outputs:
-            check_renumbering(module, batch, data)
+            check_renumbering(module, batch, data, hides_outputs=True)
     elif callable(problem.loss):
         with evaluation_mode(module):
             outputs, aligned = call(module, examples, targets)[:2]

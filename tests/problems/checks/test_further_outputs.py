@@ -43,8 +43,8 @@ def problem_of(data, model=wide, kind=Classification, **settings):
 
 
 class OnlyLoss(nn.Linear):
-    def forward(self, x, labels=None):
-        return super().forward(x) if labels is None else {"loss": cross_entropy(super().forward(x), labels)}
+    def forward(self, x, labels):
+        return {"loss": cross_entropy(super().forward(x), labels)}
 
 
 DATA = {
@@ -94,9 +94,11 @@ def test_labels_that_name_no_output_are_rejected(data):
         by_fedsim(problem_of(data()))
 
 
-def test_a_module_with_an_output_for_each_class_keeps_the_numbers_without_gaps():
-    start = nn.Linear(3, 3)
-    assert_same_weights(by_fedsim(problem_of(arrays(), start)), by_loop(start, pairs(CLASSES), classify))
+@pytest.mark.parametrize("kind", [nn.Linear, OnlyLoss])
+def test_a_module_with_an_output_for_each_class_keeps_the_numbers_without_gaps(kind):
+    start, plain = kind(3, 3), nn.Linear(3, 3)
+    plain.load_state_dict(start.state_dict())
+    assert_same_weights(by_fedsim(problem_of(arrays(), start)), by_loop(plain, pairs(CLASSES), classify))
 
 
 @pytest.mark.parametrize("data", DATA)
