@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Self
+from typing import Self, cast
 
 from torch import Tensor
 from typing_extensions import override
@@ -11,6 +11,7 @@ from typing_extensions import override
 from fedsim.core.errors import UnfrozenError
 from fedsim.problems.base import details_of
 from fedsim.simulation.accounts.base import Account, AccountedRun
+from fedsim.simulation.engine import Simulation
 from fedsim.simulation.state.live_tasks import LiveTask
 
 
@@ -33,7 +34,7 @@ class UnfrozenLayers(Account):
 
     @override
     def on_tasks_start(self, sim: AccountedRun, tasks: Sequence[LiveTask]) -> None:
-        if sim.clock == "wall":
+        if cast(Simulation, sim).clock == "wall":
             self._check()
 
     def _check(self) -> None:

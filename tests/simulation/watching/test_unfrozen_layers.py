@@ -6,6 +6,8 @@ from torch import nn
 
 import fedsim
 from fedsim.data.partitions import Iid
+from fedsim.devices import Faults
+from fedsim.pool.ray import RayPool
 from fedsim.strategies.fedavg import FedAvg
 
 X = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
@@ -53,3 +55,18 @@ def test_changes_that_no_task_would_follow_are_allowed(change):
     model = net()
     run = run_of(lambda: model, lambda round: change(model, round))
     torch.testing.assert_close(run.model, run_of(net()).model, rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_worker_stops_the_run_even_if_tasks_may_fail():
+    class Thawing(nn.Sequential):
+        calls = 0
+
+        def forward(self, x):
+            self.calls += self.training and torch.is_grad_enabled()
+            self[0].requires_grad_(self.calls > 20)
+            return super().forward(x)
+
+    system = fedsim.System(faults=Faults(on_error="drop"))
+    with pytest.raises(fedsim.ConfigError, match=r"0\.weight was unfrozen"):
+        run_of(lambda: Thawing(*net()), rounds=30, pool=RayPool(1), system=system)
