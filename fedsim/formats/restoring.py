@@ -78,7 +78,7 @@ def _add_entries(sim: Simulation, state: dict[str, Any]) -> None:
     _add(state["links"], logged_backhaul=0, peer_links=None)
     if state["links"]["peer_links"] is None:  # as in all later checkpoints of such a run
         sim.links.__class__ = _UnsharedLinks
-    _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={})
+    _add(state["evaluation"], due_time=None, losses=(0.0, 0), best={}, of_module=[])
     if "own_rounds" in new and "own_rounds" not in state and state["stopped"] == "rounds":
         state["own_rounds"] = {"unchecked": _last_round(sim, state)}
 

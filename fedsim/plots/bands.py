@@ -72,7 +72,8 @@ def evaluations(run: Run, x: str, metric: str) -> tuple[Floats, Floats]:
         kept[np.flatnonzero(kept)[-1] :] = True
     if x == "round" and (kept & ~run.within_rounds).any():  # some metrics are only measured at the end
         kept &= ~run.within_rounds
-    xs, values = xs[kept], values[kept]
+    # The computation falls a little if a task has made fewer passes than were expected while it ran.
+    xs, values = np.maximum.accumulate(xs[kept]), values[kept]
     is_last = np.append(np.diff(xs) > 0, True)  # of several evaluations at one position, the last one counts
     return xs[is_last], values[is_last]
 

@@ -75,6 +75,9 @@ def examples_in(metric: str, run: _Run) -> str | None:
     parts, measured = _COLUMN.fullmatch(metric), run.summary.get("metrics") or ()
     if parts is None or run.setting("problem.client_test") is None or "loss" not in measured:
         return None
+    of_function = run.summary.get("of_evaluate_fn")
+    if isinstance(of_function, list) and metric in of_function:  # only the user knows its examples
+        return None
     names = list(measured)
     # Without validation examples, only the loss and the first metric are known to be the problem's.
     if "val_loss" in names:

@@ -251,6 +251,8 @@ def _computation_table(comparison: Comparison) -> TextTable:
             rows.append(list(compress([*row, _large_count(total)], shown.values())))
     caption = f"computation of the clients in gradients of one example, {_MEAN} over seeds"
     notes = ["A forward pass counts as a third of a gradient. The server's work and other arithmetic are not counted"]
+    if shown["relative to the baseline"]:
+        notes.append("Relative to the baseline: the ratio of the computation until the target")
     methods = [label for label, runs in comparison.groups.items() if not is_reference(runs[0])]
     if unknown := [label for label in methods if not counting_runs(comparison, label)]:
         notes.append(f"Not recorded in all runs of: {', '.join(unknown)}")

@@ -104,6 +104,8 @@ class Evaluation:
             del self.log.columns[EXAMPLE_GRADIENTS]
         self.latest: dict[str, float] = {}
         """Metrics of the newest evaluation."""
+        self.of_module: set[str] = set()
+        """The columns that ``problem.evaluate_fn`` has returned."""
         self.best = BestModel(validation_metric(sim.problem))
         self.best_of_rounds = BestModel(self.best.metric)
         """The best of the evaluations of rounds, without its model. Only kept with :attr:`within_rounds`."""
@@ -331,6 +333,7 @@ class Evaluation:
         self.finish_deferred()
         return {
             "latest": self.latest,
+            "of_module": sorted(self.of_module),
             "due": self.due,
             "due_time": self.due_time,
             "losses": (self.sim.loss_sum, self.sim.loss_count),
@@ -344,7 +347,7 @@ class Evaluation:
 
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Load a state returned by :meth:`snapshot`."""
-        self.latest = snapshot["latest"]
+        self.latest, self.of_module = snapshot["latest"], set(snapshot["of_module"])
         self.due, self._clients_due = snapshot["due"], snapshot["clients_due"]
         self.due_time = snapshot["due_time"]
         self.sim.loss_sum, self.sim.loss_count = snapshot["losses"]
@@ -446,7 +449,8 @@ class Evaluation:
             with self._seeded():
                 metrics = _view_metrics(self.sim, views, self._client_columns)
             measured = module_metrics(self.sim, views.get("global", published))
-            check_free_names(measured, {*metrics, *other_metrics})
+            check_free_names(measured, {*metrics, *other_metrics, *optional})
+            self.of_module.update(measured)
             metrics |= measured
             self._reusable = None if key is None else (key, dict(metrics))
         _add_metrics(metrics, other_metrics, "the strategy or the clients")

@@ -22,6 +22,9 @@ from fedsim.simulation.evaluating.personal_measure import (
 )
 from fedsim.simulation.state.run_state import RunState
 
+_LATER_COLUMNS = ("train_loss", "bytes", "method", "label", "seed")
+"""Columns that the first evaluation lacks, or that ``Run.column`` and the tables of several runs add."""
+
 
 def module_metrics(sim: RunState, model: Tensor) -> dict[str, float]:
     """Return the numbers of ``evaluate_fn`` for the view ``global``, which is a model ``[d]`` or a stack ``[k, d]``.
@@ -53,7 +56,7 @@ def _mean_over_clients(sim: RunState, model: Tensor) -> dict[str, float]:
 def check_free_names(measured: Collection[str], taken: Collection[str]) -> None:
     """Raise a ConfigError if a number of ``evaluate_fn`` has the name of another column of ``metrics``."""
     for name in measured:
-        if name in taken or name in METRIC_COLUMNS or name == "bytes":  # `Run.column` adds both directions for it
+        if name in taken or name in METRIC_COLUMNS or name in _LATER_COLUMNS:
             raise ConfigError(
                 f"problem.evaluate_fn: its entry '{name}' has the name of another column of the metrics; give it "
                 f"another key, such as 'my_{name}'"

@@ -466,10 +466,11 @@ class Lifecycle:
         if result.steps < task.steps and result.group_size:  # a group size of 0 stands for no training
             log_made_steps(sim, task, result.steps, self._measures_times)
         sim.samples_done += task.samples
-        if self.computation is not None:
-            self.computation.of_updates += task.computation
         if result.passes is not None:
             self.preparation.task_work.note_passes(sim, task, result.passes)
+            self._plans.changed[task.id] = task
+        if self.computation is not None:
+            self.computation.of_updates += task.computation
         self._lost_in_a_row = 0
         payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result
         # If there is nothing to train, all tasks of a job share one result. It needs no check, compression or noise.

@@ -75,11 +75,12 @@ class TaskWork:
                 return
 
     def note_passes(self, sim: RunState, task: LiveTask, passes: Passes) -> None:
-        """Let later tasks of a job expect the passes that were counted in a task."""
+        """Give a task the computation of its counted passes, and let later tasks of its job expect them."""
         job = task.arguments.job
         if task.declared is not None:
             planned = self._planned(sim, task, {}, None)
             further = self.further.of_task(passes, planned, task.declared, job, sim.strategy.jobs[job])
+            task.computation = example_gradients([*task.declared, *further.work]) * task.work
             self.further.note_arrival(job, Counted(passes, task.steps, bool(further.work or further.gradients)))
 
     def _planned(

@@ -23,6 +23,7 @@ from fedsim.data.partitions import Iid
 from fedsim.problems.models import Mlp
 from fedsim.problems.sharing import PRIVATE
 from fedsim.problems.step import StepProblem
+from fedsim.runs.meanings import examples_in
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.local import Local
@@ -234,6 +235,7 @@ def test_a_study_ranks_and_tunes_by_its_numbers():
     assert (result.choices["A"].criterion.column, result.chosen["A"]) == ("val_norm", {"local.lr": 0.01})
     (run,) = result.groups["A"]
     assert result.report.rankings["late"].estimates["A"].value == pytest.approx(norm_of(run) ** 2, rel=1e-5)
+    assert [examples_in(name, run) for name in ("norm", "val_norm", "loss")] == [None, None, "the test set"]
 
 
 @pytest.mark.parametrize(
@@ -246,6 +248,8 @@ def test_a_study_ranks_and_tunes_by_its_numbers():
         (lambda module: {"all": torch.ones(2)}, r"its entry 'all': has the shape \[2\], must be one number"),
         (lambda module: {"text": "1"}, "its entry 'text': is '1', must be one number"),
         (lambda module: {"loss": 1}, "its entry 'loss' has the name of another column"),
+        (lambda module: {"train_loss": 1}, "its entry 'train_loss' has the name of another column"),
+        (lambda module: {"seed": 1}, "its entry 'seed' has the name of another column"),
         (lambda module: {"round": 1}, "its entry 'round' has the name of another column"),
     ],
 )

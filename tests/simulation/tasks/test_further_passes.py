@@ -307,6 +307,20 @@ def test_a_teacher_that_begins_late_is_charged_once_its_tasks_have_arrived() -> 
     assert seconds(done).tolist() == [[STEPS] * 3] * 3 + [[4 / 3 * STEPS] * 3] * 2
 
 
+@pytest.mark.parametrize("rounds", [(0,), (2, 4), (0, 2, 4)])
+def test_the_computation_has_the_passes_that_were_made(rounds: tuple[int, ...]) -> None:
+    class Sometimes(fedsim.LocalSGD):
+        def begin(self, ctx):
+            if ctx.message["round"].max() in rounds:
+                ctx.grad(ctx.start)
+
+    done = simulate(Rounds(Sometimes(**LOCAL)), rounds=5)
+    of_steps = len(SIZES) * STEPS * BATCH
+    expected = np.cumsum([0] + [of_steps + SIZES.sum() * (each in rounds) for each in range(5)])
+    assert done.metrics.example_gradients.tolist() == pytest.approx(expected)
+    assert done.summary["gradients_per_step"] == pytest.approx(expected[-1] / (5 * of_steps))
+
+
 def asynchronous(**more: Any) -> fedsim.Run:
     strategy = Buffered(LateTeacher(**LOCAL), buffer_size=2)
     return simulate(strategy, compute=LognormalCompute(sigma=0.4), rounds=6, **more)
