@@ -214,7 +214,7 @@ def test_tab_completion_completes_groups(monkeypatch: pytest.MonkeyPatch, capsys
 
 def test_rejected_updates_are_shown(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     # A rate so high that local training overflows: every update is non-finite.
-    assert main(["run", *QUICK, "local.lr=1e15", "local.steps=25", "out=wild"]) == 0
+    assert main(["run", *QUICK, "local.lr=1e15", "local.steps=25", "out=wild"]) == 1
     assert "4 updates REJECTED" in capsys.readouterr().out
     assert json.loads((folder / "wild/summary.json").read_text())["outcomes"]["rejected"] == 4
     assert "non-finite" in (folder / "wild/run.log").read_text()

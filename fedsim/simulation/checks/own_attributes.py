@@ -15,16 +15,27 @@ from fedsim.strategy import Strategy, Synchronous
 from fedsim.strategy.synchronous import check_own_rate
 
 
-def check_own_attributes(strategy: Strategy) -> None:
-    """Check a strategy that has not started.
+def check_own_attributes(strategy: Strategy, evaluates: bool) -> None:
+    """Check a strategy that has not started; ``evaluates`` if its run has evaluations.
 
     Raises:
         ConfigError: naming the attribute.
     """
+    _check_methods(strategy, ["rounds", "start", "schedule", "message", *(["views", "metrics"] if evaluates else [])])
     _check_state_names(strategy)
     _check_settings_of_rule(strategy)
     if isinstance(strategy, Synchronous):
         check_own_rate(strategy)
+
+
+def _check_methods(strategy: Strategy, called: list[str]) -> None:
+    """Reject an attribute that hides one of the methods which the run will call."""
+    for name in called:
+        if name in vars(strategy) and not callable(getattr(strategy, name)):
+            raise ConfigError(
+                f"{type(strategy).__name__}.{name}: hides the method Strategy.{name}, which each run calls; rename "
+                "your attribute"
+            )
 
 
 def _check_state_names(strategy: Strategy) -> None:

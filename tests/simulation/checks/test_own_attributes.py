@@ -130,3 +130,13 @@ def test_the_table_has_all_attributes_of_the_included_methods():
                 names -= {*documented, *argument_defaults(kind), *state_names(object.__new__(kind))}
                 missing |= {name: kind for name in names if name.isidentifier() and not name.startswith("_")}
     assert not missing
+
+
+@pytest.mark.parametrize("name", ["rounds", "schedule", "metrics"])
+def test_an_attribute_that_hides_a_method_is_rejected(name):
+    with pytest.raises(fedsim.ConfigError, match=f"Own.{name}: hides the method"):
+        bits(with_attribute(FedAvg, name, 3)())
+
+
+def test_a_run_without_evaluations_may_have_its_own_metrics():
+    assert bits(with_attribute(FedAvg, "metrics", [])(), eval_every=0) == bits(FedAvg())
