@@ -319,7 +319,7 @@ def test_a_report_shows_the_worst_tenth(tmp_path: Path, capsys: pytest.CaptureFi
 def test_fedrep_trains_the_head_first_and_then_the_body(momentum: float) -> None:
     """One client, so that the server changes nothing; torch's own optimizer on one part after the other."""
     problem = fedsim.Classification(data(), with_norm, Iid(), validation=0.0, client_test=0.1, private="head")
-    states, local = Kept(), FedRep(batch_size=None, steps=7, private_share=0.6, momentum=momentum)
+    states, local = Kept(), FedRep(lr=0.1, batch_size=None, steps=7, private_share=0.6, momentum=momentum)
     run = fedsim.simulate(FedAvg(local), problem, stop=fedsim.Stop(rounds=1), clients=1, observer=states)
     module, (x, y) = with_norm(), problem.examples(0)
     for part, steps in ((module[3], 4), (module[:3], 3)):

@@ -42,6 +42,9 @@ class MadeUp(SimpleNamespace):
     def expected_seconds(self, clients: Any, gradients: Any) -> Any:
         return self.seconds[clients]
 
+    def _further_gradients(self, rule: Any, steps: Any) -> int:
+        return 0
+
     def example_losses(self, client: int) -> Any:
         return self.losses[client]
 

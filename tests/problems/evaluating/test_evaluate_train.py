@@ -53,7 +53,10 @@ CASES = {
     "held out": lambda: (problem_of(client_test=0.3), {}),
     "shared examples": lambda: (problem_of(partition=Sampled(60)), {}),
     "BatchNorm": lambda: (problem_of(nn.Sequential(nn.Linear(5, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))), {}),
-    "lazy": lambda: (problem_of(data=(TensorDataset(X[:100], Y[:100]), TensorDataset(X[100:], Y[100:]))), {}),
+    "lazy": lambda: (
+        problem_of(nn.Linear(5, 3), data=(TensorDataset(X[:100], Y[:100]), TensorDataset(X[100:], Y[100:]))),
+        {},
+    ),
 }
 
 

@@ -139,7 +139,7 @@ def test_the_discrete_hazard_predicts_the_true_survival() -> None:
     rng = np.random.default_rng(0)
     x = rng.choice([-1.0, 1.0], (3000, 1))
     days = rng.exponential(np.where(x[:, 0] > 0, 100, 300))
-    data = Dataset.from_arrays(x, np.column_stack([days.clip(max=250), days < 250]), targets="survival")
+    data = Dataset.from_arrays(x, np.column_stack([days.clip(max=250), days < 250]), targets="survival", scaling="none")
     problem = Regression(data, Logistic(), loss="discrete_hazard", intervals=[50, 100, 200])
     local = fedsim.LocalSGD(lr=2, steps=10, batch_size=None)
     run = fedsim.simulate(FedAvg(local=local), problem, stop=fedsim.Stop(rounds=4), clients=2, cohort=2)
