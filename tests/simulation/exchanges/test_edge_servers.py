@@ -188,7 +188,7 @@ def test_a_report_shows_the_backhaul_apart():
     }
     report = fedsim.report.make_report(groups)
     assert report.frame.total_backhaul_bytes.tolist() == pytest.approx([24e6, 4e6, np.nan], nan_ok=True)
-    (table,) = (each for each in report.tables if "backhaul" in each.heading)
+    (table,) = (each for each in report.tables if "edge servers" in each.heading)
     assert [row[-1][:3] for row in table.rows][:2] == ["24.", "4.0"]
     assert any("set edges.count" in line for line in report.warnings)
 
