@@ -181,11 +181,11 @@ def test_the_report_has_rows_after_one_that_fails_and_one_without_its_library(
     (tmp_path / "pfl.py").write_text("raise OSError('a broken installation')")
     monkeypatch.syspath_prepend(tmp_path)
     table, profile = tmp_path / "table.md", tmp_path / "profile.txt"
-    options = ["--only", "pfl,minilm,torchvision", "--table", str(table), "--profile", str(profile)]
+    options = ["--only", "pfl,minilm,lstm", "--table", str(table), "--profile", str(profile)]
     assert command.main(["--device", "cpu", "--short", *options]) == 1
     assert "- `pfl` has failed: OSError: a broken installation" in table.read_text()
     assert "- `minilm` is left out, because peft is not installed" in table.read_text()
-    assert "| torchvision: torchvision's ResNet-18 |  loop |" in table.read_text()
+    assert "| lstm: a class with an LSTM |  loop |" in table.read_text()
     assert "(submit)" in profile.read_text()
 
 
