@@ -308,7 +308,7 @@ def test_the_servers_momentum_does_not_slow_private_parameters(strategy: str, tm
 @pytest.mark.parametrize("strategy", ["SVRS", "SpiderBoost", "DADAO"])
 def test_full_gradients_update_running_statistics(strategy: str, tmp_path: Path) -> None:
     Outcome({"strategy": strategy, "buffers": "local"}, tmp_path).check_layers_move()
-    with pytest.raises(fedsim.ConfigError, match=r"problem.buffers=average: .*set problem.buffers=local"):
+    with pytest.raises(fedsim.ConfigError, match=r"problem.buffers=average: .*(take |problem.buffers=)local"):
         run({"strategy": strategy, "buffers": "average"})
 
 
