@@ -25,7 +25,7 @@ LATE_SHARE = 0.2
 """The default of ``late_share``: the part of the budget over which ``late`` averages."""
 
 LATE_BY_TIME = "late_by_time"
-"""In ``Case.tuned_by``: the mean over the last fifth of a run's time, whatever its budget was."""
+"""In ``Case.tuned_by``: the mean over the last fifth of a run's time, with any budget."""
 
 AFTER_BASE = "stated after the results of the base"
 """An entry of ``Claim.changed`` that is no setting."""
