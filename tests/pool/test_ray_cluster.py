@@ -174,6 +174,8 @@ def test_a_worker_that_ray_kills_for_its_memory_says_what_to_try(tmp_path: Path)
         from fedsim.pool.ray import RayPool
 
         class Hungry(fedsim.LocalSGD):
+            gradients_per_step = 1  # otherwise the first task is trained alone, to count its passes
+
             def begin(self, ctx):
                 held = []
                 for _ in range(64):  # 4 GiB if nobody minds
