@@ -308,7 +308,8 @@ def test_the_servers_momentum_does_not_slow_private_parameters(strategy: str, tm
 @pytest.mark.parametrize("strategy", ["SVRS", "SpiderBoost", "DADAO"])
 def test_full_gradients_update_running_statistics(strategy: str, tmp_path: Path) -> None:
     Outcome({"strategy": strategy, "buffers": "local"}, tmp_path).check_layers_move()
-    with pytest.raises(fedsim.ConfigError, match=r"problem.buffers=average: .*(take |problem.buffers=)local"):
+    remedy = "set problem.buffers=local" if strategy == "SpiderBoost" else "take local"  # it adds noise
+    with pytest.raises(fedsim.ConfigError, match=f"problem.buffers=average: .*{remedy}"):
         run({"strategy": strategy, "buffers": "average"})
 
 
