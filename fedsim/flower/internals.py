@@ -20,30 +20,22 @@ from unittest import mock
 from packaging.specifiers import SpecifierSet
 
 from fedsim.core.errors import SimulationError
+from fedsim.flower.app_names import APP_NAMES
 
 if TYPE_CHECKING:
     from flwr.app import Message
 
-TESTED = "1.42"
+TESTED = "1.47"
 """The newest release of flwr that has these names, and the one in ``constraints.txt``."""
 
-SUPPORTED = ">=1.41,<1.43"
+SUPPORTED = ">=1.47,<1.48"
 """All releases that have these names, as in ``pyproject.toml``."""
 
 NAMES = {
+    **APP_NAMES,
     "ErrorCode": "flwr.common.constant:ErrorCode",
-    "Run": "flwr.supercore.run:Run",
     "RunNotRunning": "flwr.supercore.run:RunNotRunningException",
-    "APP_FILES": "flwr.common.constant:FAB_INCLUDE_PATTERNS",
-    "NO_APP_FILES": "flwr.common.constant:FAB_EXCLUDE_PATTERNS",
-    "TaskIdentity": "flwr.supercore.task_identity:TaskIdentity",
-    "parameters_to_arrayrecord": "flwr.compat.common.recorddict_compat:parameters_to_arrayrecord",
-    "now": "flwr.supercore.date:now",
-    "recorddict_compat": "flwr.compat.common.recorddict_compat",
     "older_mods": "flwr.client.mod",
-    "fit_clients": "flwr.server.server:fit_clients",
-    "evaluate_clients": "flwr.server.server:evaluate_clients",
-    "update_client_manager": "flwr.server.compat.app_utils:_update_client_manager",
     "ARRAY_CHUNK_BYTES": "flwr.common.constant:FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE",
     "GRPC_CONTROL_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_CONTROL_API",
     "GRPC_FLEET_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_FLEET_API",
@@ -76,23 +68,9 @@ NAMES = {
     "clock_of_flower": "flwr.supercore.date:datetime",
     "node_signs": "flwr.supernode.node_auth_http_interceptor:NodeAuthHttpInterceptor.intercept",
     "server_pulls_messages": "flwr.superlink.servicer.runtime.runtime_handlers:pull_messages",
-    "sleep_for_nodes": "flwr.serverapp.strategy.strategy_utils:sleep",
-    "run_fl": "flwr.server.compat.app:run_fl",
-    "node_thread_of_server": "flwr.server.compat.app:start_update_client_manager_thread",
-    "node_thread_of_workflow": "flwr.server.workflow.default_workflows:start_update_client_manager_thread",
-    "own_task_id": "flwr.supercore.task_identity:TaskIdentity._task_id",
-    "own_run_id": "flwr.supercore.task_identity:TaskIdentity._run_id",
-    "own_node_id": "flwr.supercore.task_identity:TaskIdentity._node_id",
-    # An app creates its strategy and its manager of clients itself, and Flower has no hook for new models or for waits.
-    "members_of_strategy": "flwr.serverapp.strategy:Strategy.__getattribute__",
-    "members_of_older_strategy": "flwr.server.strategy:Strategy.__getattribute__",
-    "manager_begins": "flwr.server:SimpleClientManager.__init__",
-    "manager_waits": "flwr.server:SimpleClientManager.wait_for",
     # Flower starts its web servers itself, and the guard must see each of them.
     "web_server_config": "uvicorn:Config.__init__",
     "web_connection": "uvicorn.protocols.http.auto:AutoHTTPProtocol",
-    # Only this hook sees which module imports `time`. The finders of `sys.meta_path` are not asked for loaded modules.
-    "import_statement": "builtins:__import__",
     # The following methods are called on objects that Flower passes to fedsim.
     "get_nodes": "flwr.superlink.grid.http_grid:HttpGrid.get_nodes",
     "get_node_info": "flwr.server.superlink.linkstate:LinkState.get_node_info",
