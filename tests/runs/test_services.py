@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shutil
 import sys
@@ -9,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from support.trackers import killed_and_resumed
@@ -94,6 +96,15 @@ def test_mlflow_has_every_round_once_after_a_kill(tmp_path: Path) -> None:
     (entry,) = client.search_runs([client.get_experiment_by_name("fedsim").experiment_id])
     history = sorted((each.step, each.value) for each in client.get_metric_history(entry.info.run_id, "distance"))
     assert history == list(enumerate(run.metrics["distance"]))
+
+
+@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP])
+def test_the_store_of_mlflow_is_used_on_a_file_system_without_locks(code, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("fcntl.flock", Mock(side_effect=OSError(code, "no locks")))
+    monkeypatch.setattr("time.sleep", Mock(side_effect=AssertionError("waits for the lock")))
+    with services._one_at_a_time(f"sqlite:///{tmp_path}/mlflow.db"):
+        (tmp_path / "mlflow.db").touch()
+    assert (tmp_path / "mlflow.db").exists()
 
 
 def mlflow_rounds(uri: str) -> list[list[int]]:
