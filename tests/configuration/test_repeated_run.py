@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from support.releases import unpacked
 from support.written_runs import write_run
 
 import fedsim
@@ -85,6 +86,23 @@ def test_a_copy_keeps_its_folder_and_names_its_classes():
     run(words)
     shutil.copy("first/config.yaml", "copy.yaml")
     assert composed("experiment=copy.yaml") == composed(words)
+
+
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [("1f05eae", "dfedsam"), ("0.1.0", "scaffold"), ("0.13.0", "anarchic"), ("0.14.0", "fedadam")],
+)
+def test_a_copy_from_an_earlier_release_has_the_settings_of_its_run(release, name):
+    stored = unpacked(release) / "complete" / name / "config.yaml"
+    shutil.copy(stored, "copy.yaml")
+    assert composed("experiment=copy.yaml out=again")[0] == composed(f"experiment={stored} out=again")[0]
+
+
+def test_an_edited_copy_from_an_earlier_release_keeps_its_edits():
+    settings = yaml.safe_load((unpacked("0.13.0") / "complete/scaffold/config.yaml").read_text())
+    Path("copy.yaml").write_text(yaml.safe_dump(settings | {"strategy": "fedbuff", "rounds": 7}))
+    config, choices = composed("experiment=copy.yaml")
+    assert (choices["strategy"], config["rounds"]) == ("fedbuff", 7)
 
 
 def test_the_class_of_another_strategy_is_not_labelled_fedavg():
