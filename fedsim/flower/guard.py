@@ -151,8 +151,6 @@ def _prepare(program: str, arguments: Iterable[str]) -> None:
     parser.add_argument("--host", nargs="?")  # the program's own processes connect to this address
     os.environ.update(without_proxy(parser.parse_known_args(sys.argv[1:])[0].host or "localhost"))
     os.environ["FORWARDED_ALLOW_IPS"] = ""  # otherwise a request could claim another sender in its header
-    for name in (internals.GRPC_CONTROL_VARIABLE, internals.GRPC_FLEET_VARIABLE):  # the interfaces without the guard
-        os.environ.pop(name, None)
 
 
 def _install_guard(factory: str, public_paths: str, max_bytes: _Limit = None) -> None:

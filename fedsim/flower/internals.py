@@ -37,9 +37,7 @@ NAMES = {
     "RunNotRunning": "flwr.supercore.run:RunNotRunningException",
     "older_mods": "flwr.client.mod",
     "ARRAY_CHUNK_BYTES": "flwr.common.constant:FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE",
-    "GRPC_CONTROL_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_CONTROL_API",
-    "GRPC_FLEET_VARIABLE": "flwr.common.constant:FLWR_INTERNAL_GRPC_FLEET_API",
-    "PUSH_SESSION_SECONDS": "flwr.supercore.constant:OBJECT_PUSH_SESSION_TTL_SECONDS",
+    "SUPERLINK_ID": "flwr.common.constant:SUPERLINK_NODE_ID",
     "PushObjectResponse": "flwr.proto.message_pb2:PushObjectResponse",
     "flower_superlink": "flwr.superlink.cli:flower_superlink",
     "flower_supernode": "flwr.supernode.cli:flower_supernode",
@@ -75,9 +73,8 @@ NAMES = {
     "get_nodes": "flwr.superlink.grid.http_grid:HttpGrid.get_nodes",
     "get_node_info": "flwr.server.superlink.linkstate:LinkState.get_node_info",
     "delete_node": "flwr.server.superlink.linkstate:LinkState.delete_node",
-    "get_run_info": "flwr.server.superlink.linkstate:LinkState.get_run_info",
-    "get_run_status": "flwr.server.superlink.linkstate:LinkState.get_run_status",
-    "get_message_ids": "flwr.server.superlink.linkstate:LinkState.get_message_ids_from_run_id",
+    "get_run": "flwr.server.superlink.linkstate:LinkState.get_run",
+    "cancel_messages": "flwr.server.superlink.linkstate:LinkState.cancel_messages",
 }
 """Where Flower has each object, by its name in this module."""
 
@@ -88,8 +85,7 @@ REPLY_HANDLERS = (
 """The functions of a superlink that fedsim replaces, to filter replies, repeat lost answers and time transfers."""
 
 USED_WHILE_SERVING = (
-    "PUSH_SESSION_SECONDS", "PushObjectResponse", "get_node_info", "delete_node", "get_run_status", "get_message_ids",
-    "get_run_info",
+    "SUPERLINK_ID", "PushObjectResponse", "get_node_info", "delete_node", "get_run", "cancel_messages",
 )  # fmt: skip
 """The names that these replacements need later. A superlink checks them at its start."""
 
@@ -197,27 +193,6 @@ def skip_node_programs() -> None:
     name = NAMES["flower_supernode"].partition(":")[0]
     if name not in sys.modules and (spec := find_spec(name)) is not None:
         sys.modules[name] = module_from_spec(spec)
-
-
-def stored_messages(state: Any) -> list[Message]:
-    """Return the messages in the state of a supernode: that of its present task, and the reply if there is one."""
-    return [entry.message for entry in list(state.msg_store.values())]
-
-
-def delete_messages(state: Any) -> None:
-    """Delete the messages in the state of a supernode, with their objects."""
-    for each in stored_messages(state):
-        state.object_store.delete(each.metadata.message_id)
-    state.delete_messages()
-
-
-def reply_with_crash(message: Message, state: Any) -> None:
-    """Store an error as the reply to a message in the state of a supernode, in place of any incomplete reply."""
-    from flwr.app import Error, Message
-
-    delete_messages(state)
-    error = Error(_find("ErrorCode").CLIENT_APP_CRASHED, "the process of the task has exited")
-    _find("node_stores")(Message(error, reply_to=message), state, state.object_store)
 
 
 def has_client_fn(app: Any) -> bool:

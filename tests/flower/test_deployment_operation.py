@@ -11,6 +11,7 @@ import torch
 from flwr.client import mod as older
 from flwr.clientapp import mod
 from flwr.proto.node_pb2 import NodeInfo
+from flwr.supercore.interceptors import FlowerErrorHttpInterceptor
 from support.deployed import difference
 from support.grids import IMAGES, deployed, grid_of, prepare_resume
 
@@ -31,7 +32,9 @@ def test_a_stop_in_any_request_saves_a_run_that_goes_on_to_the_same_model(
 
     def stopping(*arguments):
         if len(grid.pushed) >= 7:  # within round 2
-            raise httpx.HTTPStatusError("Unauthorized", request=None, response=httpx.Response(401))
+            answer = httpx.Response(401, json={"code": 3001, "detail": "Authentication failed."})
+            answer.request = httpx.Request("POST", "http://127.0.0.1/v1/runtime/get-nodes")
+            FlowerErrorHttpInterceptor().intercept(None, lambda context: answer)
         return original(*arguments)
 
     setattr(grid, method, stopping)

@@ -27,9 +27,6 @@ from fedsim.flower.node.learner import Learner
 from fedsim.flower.node.step_times import time_terms
 from support import TESTS
 
-MESSAGE_UNAVAILABLE = 3
-NODE_UNAVAILABLE = 5
-
 
 class Ticks:
     """A clock that goes only while somebody sleeps, who is woken when something happens."""
@@ -162,15 +159,12 @@ class TestGrid(Grid):
                 continue
             message, due = self.asked[name]
             node = self.nodes.get(message.metadata.dst_node_id)
-            if node is None:
-                replies.append(Message(Error(NODE_UNAVAILABLE, "Node Unavailable"), reply_to=message))
+            if node is None:  # Flower reports neither a node that is gone nor a message that has expired
                 del self.asked[name]
             elif due <= self.clock():
                 del self.asked[name]
-                if message.metadata.message_type in node.silent or name in self.expiring:
-                    replies.append(Message(Error(MESSAGE_UNAVAILABLE, "Message Unavailable"), reply_to=message))
-                    continue
-                replies.append(self.tamper(message, carried(self._answer(node, carried(message)))))
+                if message.metadata.message_type not in node.silent and name not in self.expiring:
+                    replies.append(self.tamper(message, carried(self._answer(node, carried(message)))))
         return replies
 
     def _answer(self, node: OneNode, message: Message) -> Message:

@@ -1,8 +1,7 @@
 """Lets nodes repeat the requests whose answers the network has lost.
 
 A supernode sends a request again if it gets no answer. But Flower's superlink has handled the first one already: it
-would reject a second registration, and never hand out the task again. :mod:`fedsim.flower.programs.reply_filter`
-handles repeated uploads.
+would reject a second registration. :mod:`fedsim.flower.programs.reply_filter` handles repeated uploads.
 """
 
 from __future__ import annotations
@@ -35,8 +34,6 @@ class RepeatedAnswers:
     def __init__(self) -> None:
         self._joins: dict[tuple[str, bytes], Any] = {}
         """The answers to nodes that have not pulled messages since, by kind of request and public key."""
-        self._deliveries: dict[int, Any] = {}
-        """The last answer with a message, by node id."""
 
     def install(self, fleet: ModuleType) -> None:
         """Replace functions in Flower's module for the nodes."""
@@ -55,26 +52,12 @@ class RepeatedAnswers:
         return self._joins[key]
 
     def _pull_messages(self, original: Callable[..., Any], request: Any, state: Any, store: Any) -> Any:
-        """Return the next message for a node, or the last one if the node has not received it."""
+        """Return the next message for a node, which has evidently joined."""
         node = request.node.node_id
         for key, answer in list(self._joins.items()):
             if answer.node_id == node:
                 self._joins.pop(key, None)
-        response = self._deliveries.pop(node, None)
-        if response is None or not _is_undelivered(response.messages_list[0].metadata, state, store):
-            response = original(request=request, state=state, store=store)
-        if response.messages_list:
-            self._deliveries[node] = response
-        return response
-
-
-def _is_undelivered(head: Any, state: Any, store: Any) -> bool:
-    """Return whether the server of a running run waits for the reply to a message that its node has not confirmed."""
-    # A node confirms a message before it pulls the next one, and Flower then deletes the message's objects.
-    if head.message_id not in store or time.time() >= head.created_at + head.ttl:
-        return False
-    is_running = any(each.status == "running" for each in state.get_run_status({head.run_id}).values())
-    return is_running and head.message_id in state.get_message_ids_from_run_id(head.run_id)
+        return original(request=request, state=state, store=store)
 
 
 def waiting_for_uploads(intercept: Callable[..., Any]) -> Callable[..., Any]:

@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from types import ModuleType
 from typing import Any
@@ -18,38 +18,39 @@ logger = logging.getLogger("flwr")
 
 
 @dataclass
-class IncompleteReply:
-    """A node's reply that the server has not pulled. Flower splits replies into objects and sends them one by one.
+class Upload:
+    """A node's reply that the server has not pulled. Flower splits replies into objects and sends them one by one."""
 
-    Times are seconds of the system's clock.
-    """
-
-    message_id: str
-    """The id of the message that the node replies to."""
+    reply_id: str
+    answer: Any
+    """Flower's answer to the beginning of the reply, with the id of the session and the objects to send."""
     missing: set[str]
     """The ids of the objects that have not arrived."""
-    expires: float
-    """When the time to live of the reply ends."""
-    last_object: float
-    """When the last object arrived."""
-    stored: set[str] = field(default_factory=set)
-    """The ids of the objects that have arrived."""
-    nbytes: int = 0
-    """Size of these objects, and of the requests that have announced objects."""
-    sessions: set[str] = field(default_factory=set)
-    """The ids of the sessions in which the node sends the reply. A node that begins a reply again gets a new one."""
-    max_bytes: int | None = None
+    nbytes: int
+    """Size of the objects that have arrived, and of the request that has announced them."""
+    max_bytes: int | None
     """The size that the reply may have; None for no limit."""
+
+
+@dataclass
+class DeliveredTask:
+    """A message that a node has pulled, and whose reply the server has not pulled."""
+
+    node: int
+    run_id: int
+    expires: float
+    """When its time to live ends, in seconds of the system's clock."""
+    upload: Upload | None = None
 
 
 class ReplyFilter:
     """Checks the replies that nodes send to a superlink.
 
-    :meth:`install` replaces three functions of Flower by the methods of this class with the same names, which get the
-    original function as their first argument. They ensure:
+    :meth:`install` replaces four functions of Flower by methods of this class, which get the original function as their
+    first argument. They ensure:
 
-    - A node can only reply to tasks that were sent to it. Flower would also accept replies in the name of other nodes,
-      and tasks for other nodes.
+    - A node can only reply to a task that was sent to it: once, in time, and to the server. Flower would also accept
+      replies to the tasks of other nodes, and messages for other nodes.
     - A node whose reply is too large is removed from the superlink.
     - A node repeats a request if the answer is lost. The repetition succeeds, and its bytes do not count again. Flower
       would answer that the object was not stored, and the node would give up its reply.
@@ -63,61 +64,74 @@ class ReplyFilter:
         self.max_bytes = max_bytes
         self.needed_bytes: dict[int, int] = {}
         """The size of the largest valid reply by the id of the run; 0 if the run does not state it."""
-        self._replies: dict[str, IncompleteReply] = {}
-        """The replies by the id of the message that they reply to. A node may begin the same reply several times, each
-        time with other objects, so the objects of all attempts count."""
-        self._of_session: dict[str, IncompleteReply] = {}
-        """The same replies by the ids of their sessions. Only the sending node gets such an id."""
+        self._tasks: dict[str, DeliveredTask] = {}
+        """The tasks by the ids of their messages."""
+        self._of_session: dict[str, Upload] = {}
+        """Their replies by the ids of their sessions. Only the sending node gets such an id."""
         self._lock = threading.Lock()
 
     def install(self, fleet: ModuleType, runtime: ModuleType) -> None:
         """Replace functions in Flower's modules for the nodes (``fleet``) and for the run's server (``runtime``)."""
-        for module, name in ((fleet, "push_messages"), (fleet, "push_object"), (runtime, "pull_messages")):
-            setattr(module, name, partial(getattr(self, name), getattr(module, name)))
+        vars(fleet)["pull_messages"] = partial(self.deliver_task, fleet.pull_messages)
+        vars(fleet)["push_messages"] = partial(self.begin_reply, fleet.push_messages)
+        vars(fleet)["push_object"] = partial(self.push_object, fleet.push_object)
+        vars(runtime)["pull_messages"] = partial(self.deliver_replies, runtime.pull_messages)
 
-    def push_messages(self, original: Callable[..., Any], request: Any, state: Any) -> Any:
+    def deliver_task(self, original: Callable[..., Any], request: Any, state: Any, store: Any) -> Any:
+        """Return the next message for a node, and allow the node to reply to it."""
+        response = original(request=request, state=state, store=store)
+        for message in response.messages_list:
+            head = message.metadata
+            task = DeliveredTask(head.dst_node_id, head.run_id, head.created_at + head.ttl)
+            with self._lock:
+                self._tasks.setdefault(head.message_id, task)
+        return response
+
+    def begin_reply(self, original: Callable[..., Any], request: Any, state: Any) -> Any:
         """Accept or reject the beginning of a node's reply, which lists the objects of the reply."""
         (message,) = request.messages_list
-        head = message.metadata
-        if head.src_node_id != request.node.node_id or not head.reply_to_message_id:
-            raise _http_error(403, "a node can only reply to its own tasks")
-        with self._lock:  # so that the server does not see the reply before it is in `_replies`
-            response = original(request=request, state=state)
-            if response.objects_to_push:
-                new = IncompleteReply(head.reply_to_message_id, set(), head.created_at + head.ttl, 0.0)
-                new.max_bytes = self.max_bytes and max(self.max_bytes, self._needed_by(head.run_id, state))
-                reply = self._of_session[response.session_id] = self._replies.setdefault(new.message_id, new)
-                reply.sessions.add(response.session_id)
-                reply.last_object = time.time()
-                if not reply.missing.issuperset(response.objects_to_push):
-                    reply.missing.update(response.objects_to_push)
-                    reply.nbytes += request.ByteSize()
-                    self._check_size(reply.nbytes, reply.max_bytes, request.node.node_id, state)
-        return response
+        head, node = message.metadata, request.node.node_id
+        with self._lock:  # so that the server does not see the reply before its upload is recorded
+            task = self._tasks.get(head.reply_to_message_id)
+            if task is None or (task.node, task.run_id) != (node, head.run_id) or time.time() > task.expires:
+                raise _http_error(403, "a node can only reply to its own tasks, within their time to live")
+            if head.dst_node_id != internals.SUPERLINK_ID:
+                raise _http_error(403, "a node can only reply to the server")
+            if task.upload is None:
+                max_bytes = self.max_bytes and max(self.max_bytes, self._needed_by(head.run_id, state))
+                self._check_size(request.ByteSize(), max_bytes, node, state)
+                answer = original(request=request, state=state)
+                missing = set(answer.objects_to_push)
+                task.upload = Upload(head.message_id, answer, missing, request.ByteSize(), max_bytes)
+                self._of_session[answer.session_id] = task.upload
+            elif task.upload.reply_id != head.message_id:
+                raise _http_error(403, "this task has a reply already")
+            # A repetition gets the first answer. Objects are named by their content, so a new answer would leave out
+            # those that other nodes have sent meanwhile, and they would stay in `missing`.
+            return task.upload.answer
 
     def push_object(self, original: Callable[..., Any], request: Any, state: Any) -> Any:
         """Accept or reject one object of a node's reply."""
         with self._lock:  # a repetition may arrive while the first request is being handled
-            reply = self._of_session.get(request.session_id)
+            upload = self._of_session.get(request.session_id)
             # After the server has pulled a reply, a repetition gets this error. The node then ends its upload.
-            if reply is None:
+            if upload is None:
                 raise _http_error(403, "this object belongs to no reply")
-            if request.object_id in reply.stored and request.object_id not in reply.missing:
-                return internals.PushObjectResponse(stored=True)
-            nbytes = reply.nbytes + len(request.object_content)
-            self._check_size(nbytes, reply.max_bytes, request.node.node_id, state)
+            if request.object_id not in upload.missing:
+                return internals.PushObjectResponse(stored=request.object_id in upload.answer.objects_to_push)
+            nbytes = upload.nbytes + len(request.object_content)
+            self._check_size(nbytes, upload.max_bytes, request.node.node_id, state)
             response = original(request=request, state=state)
             if response.stored:
-                reply.nbytes, reply.last_object = nbytes, time.time()
-                reply.missing.discard(request.object_id)
-                reply.stored.add(request.object_id)
+                upload.nbytes = nbytes
+                upload.missing.remove(request.object_id)
             return response
 
     def _needed_by(self, run_id: int, state: Any) -> int:
         """Return the size that ``fedsim deploy`` has put into a run's configuration, which no node can change."""
         if run_id not in self.needed_bytes:
             try:
-                (run,) = state.get_run_info(run_ids=[run_id])
+                (run,) = state.get_run(run_ids=[run_id])
                 stated = int(json.loads(run.override_config["fedsim"])["launch"]["reply_bytes"])
             except (LookupError, TypeError, ValueError):  # a run that fedsim deploy has not written
                 stated = 0
@@ -132,28 +146,36 @@ class ReplyFilter:
                 state.delete_node(info.owner_aid, node)
             raise _http_error(413, f"a reply has at most {max_bytes} bytes")
 
-    def pull_messages(self, original: Callable[..., Any], request: Any, state: Any, task: Any) -> Any:
-        """Return the replies that the run's server has requested, without those that are still arriving.
-
-        An incomplete reply that has expired is returned, too. Flower replaces it by an error when the server reads it.
-        """
+    def deliver_replies(self, original: Callable[..., Any], request: Any, state: Any, task: Any) -> Any:
+        """Return the replies that the run's server has requested by their tasks, without those that are arriving."""
         with self._lock:
-            now = time.time()
-            arriving = {
-                reply.message_id
-                for reply in self._replies.values()
-                if reply.missing and now <= min(reply.expires, reply.last_object + internals.PUSH_SESSION_SECONDS)
-            }
-            other_ids = [each for each in request.message_ids if each not in arriving]
-            del request.message_ids[:]
-            request.message_ids.extend(other_ids)
+            self._drop_expired(state)
+            requested = request.reply_to_message_ids.vals
+            for message_id in [each for each in requested if self._is_arriving(each)]:
+                requested.remove(message_id)
             response = original(request, state, task)
-            ended = [message.metadata.reply_to_message_id for message in response.messages_list]
-            ended += [reply.message_id for reply in self._replies.values() if now > reply.expires]
-            for message_id in self._replies.keys() & ended:  # from now on, Flower accepts no objects for them
-                for session in self._replies.pop(message_id).sessions:
-                    del self._of_session[session]
+            for message in response.messages_list:
+                if not self._is_arriving(message.metadata.reply_to_message_id):
+                    self._forget(message.metadata.reply_to_message_id)
             return response
+
+    def _is_arriving(self, message_id: str) -> bool:
+        task = self._tasks.get(message_id)
+        return task is not None and task.upload is not None and bool(task.upload.missing)
+
+    def _drop_expired(self, state: Any) -> None:
+        """Forget the tasks whose time to live is over. Flower would keep their incomplete replies for twelve hours."""
+        now = time.time()
+        for message_id, task in list(self._tasks.items()):
+            if now > task.expires:
+                if task.upload is not None and task.upload.missing:
+                    state.cancel_messages(message_ids=[task.upload.reply_id])
+                self._forget(message_id)
+
+    def _forget(self, message_id: str) -> None:
+        task = self._tasks.pop(message_id, None)
+        if task is not None and task.upload is not None:
+            del self._of_session[task.upload.answer.session_id]
 
 
 def with_headers(nbytes: int) -> int:

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import httpx
+from flwr.app import Error, Message
 
 from fedsim.flower import internals
 from fedsim.flower.programs import node_clock
@@ -57,16 +58,17 @@ class TaskRunner:
         run_id = original(**arguments)
         if self._command:
             for task in state.get_tasks(statuses=["pending"]):
-                if run_id is None:  # Flower keeps a message whose run has ended during its download
-                    state.finish_task(task.task_id, "failed", "its run has ended")
-                    internals.delete_messages(state)
-                else:
-                    self._run(task, state, get_run)
+                messages = state.get_messages(dst_node_id=state.get_node_id())
+                if run_id is not None and messages:
+                    self._run(task, messages[0], state, get_run)
+                else:  # Flower keeps the task if its run has ended, or its message has expired, during the download
+                    state.finish_task(task.task_id, "failed", "its message is no longer needed")
+                    state.cancel_messages(run_id=task.run_id)
+                    state.object_store.delete_objects_in_run(task.run_id)
         return run_id
 
-    def _run(self, task: Any, state: Any, get_run: Callable[[int], Any]) -> None:
+    def _run(self, task: Any, message: Message, state: Any, get_run: Callable[[int], Any]) -> None:
         """Give a task to the process of its run, and wait until the supernode's ``state`` has a reply."""
-        (message,) = internals.stored_messages(state)
         if task.run_id != self._run_id:
             self._stop()
         if self._process is None or self._process.poll() is not None:
@@ -79,11 +81,11 @@ class TaskRunner:
         while state.get_task_by_token(token) is not None and process.poll() is None:
             self._waits.sleep(0.15)  # 5 ms at first; after it, the polls for tasks are frequent again
             self._stop_after_run(get_run)
-        replies = [each for each in internals.stored_messages(state) if each is not message]
+        replies = state.get_messages(dst_node_id=internals.SUPERLINK_ID)
         if state.finish_task(task.task_id, "failed", "its process has exited") or not replies:
             self._stop()
             time.sleep(1.0)  # if all programs are being stopped, the server must not count this task as failed
-            internals.reply_with_crash(message, state)
+            _reply_with_crash(message, state)
         elif replies[0].has_error():  # the model, or the context of a GPU, may be damaged
             self._stop()
 
@@ -106,6 +108,13 @@ class TaskRunner:
                 self._process.kill()
                 self._process.wait()
             self._process = None
+
+
+def _reply_with_crash(message: Message, state: Any) -> None:
+    """Store an error as the reply to a message in the state of a supernode, in place of any incomplete reply."""
+    state.cancel_messages(run_id=message.metadata.run_id)
+    error = Error(internals.ErrorCode.UNKNOWN, "the process of the task has exited")
+    internals.node_stores(Message(error, reply_to=message), message, state, state.object_store)
 
 
 class ShortWaits:

@@ -77,7 +77,7 @@ class TransferClock:
 
     def _pull_messages(self, request: Any, response: Any) -> None:
         for message in response.messages_list:
-            self._times[message.metadata.message_id] = [self._read_clock()]
+            self._times.setdefault(message.metadata.message_id, [self._read_clock()])  # a node may repeat its request
         while len(self._times) > MOST_MESSAGES:
             del self._times[oldest := next(iter(self._times))]
             (self.folder / oldest).unlink(missing_ok=True)

@@ -28,6 +28,9 @@ from fedsim.flower.programs.transfer_times import FOLDER_VARIABLE
 REQUEST_SECONDS, POLL_SECONDS = 0.05, 0.2
 """How long a poll waits for one request, and after which time it leaves the other messages to the next poll."""
 
+EXPIRED = 4
+"""The error code for a message without a complete reply in time. Flower has no error with this number."""
+
 
 @dataclass
 class _Awaited:
@@ -45,7 +48,7 @@ class Pulls:
     Args:
         grid: Flower's interface to the superlink.
         read_clock: returns the time of the run in seconds. While it stands still, a poll waits for each request.
-        ttl: seconds after which an incomplete reply becomes an error. Flower applies no time to live to an upload.
+        ttl: seconds after which a message without a complete reply gets the error ``EXPIRED``. Flower reports nothing.
     """
 
     def __init__(self, grid: Grid, read_clock: Callable[[], float], ttl: float = math.inf) -> None:
@@ -55,24 +58,34 @@ class Pulls:
 
     def poll(self, message_ids: Sequence[str]) -> list[Message]:
         """Return the complete replies to these messages. Replies to the other messages of earlier polls are dropped."""
-        if FOLDER_VARIABLE in os.environ:  # `fedsim superlink` has started this process
-            return list(self.grid.pull_messages(message_ids))
         began = self._read_clock()
         self._awaited = {id: self._awaited.get(id) or _Awaited(began, self._polls) for id in message_ids}
         self._polls += 1
+        if FOLDER_VARIABLE in os.environ:  # `fedsim superlink` has started this process
+            requested, replies = list(message_ids), list(self.grid.pull_messages(message_ids))
+        else:
+            requested, replies = self._pull_singly(began)
+        answered = {reply.metadata.reply_to_message_id for reply in replies}
+        for id in requested:
+            if id not in answered and began - self._awaited[id].since >= self.ttl:
+                replies.append(_expired(id))
+        return replies
+
+    def _pull_singly(self, began: float) -> tuple[list[str], list[Message]]:
+        """Make a request for each message while there is time. Return the ids that have one, and the replies."""
         for id, awaited in sorted(self._awaited.items(), key=lambda item: item[1].last_poll):
             if awaited.request is None:
                 awaited.request, awaited.last_poll = self._request(id), self._polls
                 if self._read_clock() - began >= POLL_SECONDS:
                     break
-        replies = []
+        requested, replies = [], []
         for id, awaited in self._awaited.items():
-            if awaited.request is not None and awaited.request.done():
-                replies += awaited.request.result()
-                awaited.request = None
-            elif awaited.request is not None and began - awaited.since >= self.ttl:
-                replies.append(_expired(id))
-        return replies
+            if awaited.request is not None:
+                requested.append(id)
+                if awaited.request.done():
+                    replies += awaited.request.result()
+                    awaited.request = None
+        return requested, replies
 
     def _request(self, message_id: str) -> Future[list[Message]]:
         """Request the reply to a message, and wait for at most ``REQUEST_SECONDS``."""
@@ -93,8 +106,8 @@ class Pulls:
 
 
 def _expired(message_id: str) -> Message:
-    """Return Flower's error for a message whose time to live is over."""
+    """Return the error for a message whose time to live is over."""
     message = Message(RecordDict(), 0, "query")
     internals.set_id(message, message_id)
-    error = Error(internals.ErrorCode.REPLY_MESSAGE_UNAVAILABLE, "its upload was not complete in time")
+    error = Error(EXPIRED, "no complete reply has arrived within deployment.ttl_seconds")
     return Message(error, reply_to=message)

@@ -165,7 +165,7 @@ class SiteEvaluation(Evaluation):
         return {client for query, client, _ in self._open.values() if only in (None, query)}
 
     def poll(self) -> None:
-        """Store the replies that have arrived. Flower replies with an error for a node that is gone or too slow."""
+        """Store the replies that have arrived, and stop waiting for nodes that are gone or too slow."""
         if not self._open:
             return
         for reply in self._pulls.poll(list(self._open)):
@@ -187,6 +187,16 @@ class SiteEvaluation(Evaluation):
                 if query.has_client_columns and (curves := client_metrics_of(self.sim)):
                     progress = dict(zip(self.log.columns, self.log.rows(query.row)[0] or (), strict=False))
                     curves.put(self.sim, progress, query.columns)
+        if self._open:
+            self._drop_disconnected()
+
+    def _drop_disconnected(self) -> None:
+        connected = set(self.sim.pool.grid.get_node_ids())
+        for message_id, (_, client, node) in list(self._open.items()):
+            if node not in connected:
+                del self._open[message_id]
+                text = f"client {client} has not evaluated the model: its node has disconnected"
+                self.sim.warn(text, "lost evaluations")
 
     def _read(self, node: int, reply: Message) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the metrics and counts in a reply. Names that the server's problem does not have are left out."""

@@ -13,7 +13,6 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from fedsim.core.errors import Interrupted
-from fedsim.flower import internals
 
 
 class WatchedGrid:
@@ -37,10 +36,21 @@ class WatchedGrid:
         """Return the connected nodes. One that has restarted since the last call has lost its task, and is left out."""
         if not self._is_stopped:
             with self._noticing_stop():
-                nodes, before = list(self._grid.get_nodes()), self._activations
-                now = self._activations = {each.node_id: getattr(each, "last_activated_at", "") for each in nodes}
-                self._nodes = [each for each in nodes if before.get(each.node_id) in (None, now[each.node_id])]
+                nodes = list(self._grid.get_nodes())
+                self._nodes = self._not_restarted(nodes)
+                self._activations = {each.node_id: each.last_activated_at for each in nodes}
         return self._nodes
+
+    def get_node_ids(self) -> list[int]:
+        """Return the ids of the nodes that the next :meth:`get_nodes` would return."""
+        nodes = self._nodes
+        if not self._is_stopped:
+            with self._noticing_stop():
+                nodes = self._not_restarted(self._grid.get_nodes())
+        return [each.node_id for each in nodes]
+
+    def _not_restarted(self, nodes: Iterable[Any]) -> list[Any]:
+        return [each for each in nodes if self._activations.get(each.node_id) in (None, each.last_activated_at)]
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Send messages and return their ids."""
@@ -60,7 +70,8 @@ class WatchedGrid:
     def _noticing_stop(self) -> Iterator[None]:
         try:
             yield
-        except (httpx.HTTPStatusError, internals.RunNotRunning) as error:
-            if isinstance(error, httpx.HTTPStatusError) and error.response.status_code != HTTPStatus.UNAUTHORIZED:
+        except Exception as error:
+            cause = error.__cause__  # Flower raises an error of its own from that of the request
+            if not isinstance(cause, httpx.HTTPStatusError) or cause.response.status_code != HTTPStatus.UNAUTHORIZED:
                 raise
             self._is_stopped = True
