@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import sysconfig
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -16,6 +18,7 @@ import pandas as pd
 import psutil
 
 import fedsim
+from experiments.benchmarks.printed_federation import printed_federation
 from experiments.benchmarks.processes import cpu_seconds
 from experiments.benchmarks.tables import Report, markdown
 from fedsim.flower.messages import STARTED
@@ -29,12 +32,15 @@ class Federation(NamedTuple):
     text: str
     nodes: int
     rows: int = 0
+    is_printed: bool = False
+    """Whether it is the federation that ``--host`` prints, instead of that of ``--local``."""
 
 
 FEDERATIONS = {
-    "task": Federation("2 nodes, embedded images", 2),
-    "task with table": Federation("2 nodes with 200,000 rows each", 2, 200_000),
-    "eight nodes": Federation("8 nodes, embedded images", 8),
+    "task with host": Federation("`--host`, 4 nodes, embedded images", 4, is_printed=True),
+    "task": Federation("`--local`, 2 nodes, embedded images", 2),
+    "task with table": Federation("`--local`, 2 nodes with 200,000 rows each", 2, 200_000),
+    "eight nodes": Federation("`--local`, 8 nodes, embedded images", 8),
 }
 
 
@@ -54,33 +60,54 @@ def table_settings(folder: Path, rows: int) -> list[str]:
     return ["data=table", *paths, "data.label=label", "data.scaling=features", "partition=iid"]
 
 
-def deploy(folder: Path, settings: list[str], nodes: int, installation: Path | None) -> Costs:
+def deploy(folder: Path, settings: list[str], federation: Federation, installation: Path | None) -> Costs:
     """Run FedAvg in a new folder, with this fedsim or with the one in the folder ``installation``."""
     folder.mkdir(parents=True)
-    environment = dict(os.environ)
-    if installation is not None:
-        environment["PYTHONPATH"] = str(installation.absolute())
-    words = [*settings, f"rounds={ROUNDS}", "local.steps=20", "--local", str(nodes), "out=run"]
-    with (folder / "output").open("w") as output:
-        command = [sys.executable, "-P", "-m", "fedsim", "deploy", *words]
-        process = psutil.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
-        superlink = _superlink_seconds(process, folder / "run/run.log")
-    if process.wait():
+    environment, nodes = _environment(installation), federation.nodes
+    words = [*settings, f"rounds={ROUNDS}", "local.steps=20", "out=run"]
+    if federation.is_printed:
+        started = printed_federation([*words, f"clients={nodes}"], folder, environment)
+    else:
+        started = _local_federation([*words, "--local", str(nodes)], folder, environment)
+    with started as (run, launcher):
+        superlink = _superlink_seconds(run, launcher, folder / "run/run.log")
+    if run.wait():
         raise RuntimeError(f"fedsim deploy {' '.join(words)}: {(folder / 'output').read_text()[-2000:]}")
     tasks = fedsim.load(folder / "run").events.dropna(subset="arrived")
     fixed = tasks["arrived"] - tasks["dispatched"] - tasks["train_seconds"]
     return Costs(fixed.iloc[WARM_UP_ROUNDS * nodes :].median(), superlink / len(tasks))
 
 
-def _superlink_seconds(process: psutil.Popen, log: Path) -> float:
-    """Wait for the end of a deployment, and return its superlink's processor time since all nodes have joined."""
-    while process.poll() is None and not (log.exists() and STARTED in log.read_text()):
+def _environment(installation: Path | None) -> dict[str, str]:
+    """Return the variables with which the commands ``fedsim`` and ``flwr`` are those of an installation."""
+    environment = dict(os.environ)
+    programs = [sysconfig.get_path("scripts"), environment.get("PATH", os.defpath)]
+    if installation is not None:
+        environment["PYTHONPATH"] = str(installation.absolute())
+        programs.insert(0, str(installation.absolute() / "bin"))
+    return environment | {"PATH": os.pathsep.join(programs)}
+
+
+@contextmanager
+def _local_federation(
+    words: list[str], folder: Path, environment: dict[str, str]
+) -> Iterator[tuple[psutil.Popen, psutil.Popen]]:
+    """Context with the process of ``fedsim deploy --local``, which both makes the run and starts the superlink."""
+    with (folder / "output").open("w") as output:
+        command = [sys.executable, "-P", "-m", "fedsim", "deploy", *words]
+        process = psutil.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
+    yield process, process
+
+
+def _superlink_seconds(run: psutil.Popen, launcher: psutil.Popen, log: Path) -> float:
+    """Wait for the end of a run, and return the processor time of the superlink since all nodes have joined."""
+    while run.poll() is None and not (log.exists() and STARTED in log.read_text()):
         time.sleep(0.2)
     readings = [0.0]
     with suppress(psutil.NoSuchProcess):
-        superlink = [each.pid for each in process.children() if "superlink" in each.cmdline()]
+        superlink = [each.pid for each in (launcher, *launcher.children()) if "superlink" in each.cmdline()]
         readings = [cpu_seconds(superlink)]
-        while process.poll() is None:
+        while run.poll() is None:
             time.sleep(0.2)
             readings.append(cpu_seconds(superlink))
     return max(readings) - readings[0]
@@ -95,20 +122,20 @@ def measure_deployed_tasks(report: Report, repeats: int, baseline: Path | None, 
         heads += ["baseline, seconds", "baseline, superlink", "ratio of seconds"]
     folder.mkdir()
     lines = []
-    for key, (text, nodes, rows) in FEDERATIONS.items():
-        settings = table_settings(folder, rows) if rows else []
+    for key, federation in FEDERATIONS.items():
+        settings = table_settings(folder, federation.rows) if federation.rows else []
         turns = [
-            [deploy(folder / f"{key}-{name}-{repeat}", settings, nodes, path) for name, path in installations.items()]
-            for repeat in range(repeats)
+            [deploy(folder / f"{key}-{name}-{turn}", settings, federation, at) for name, at in installations.items()]
+            for turn in range(repeats)
         ]
-        line = [text]
+        line = [federation.text]
         for costs in zip(*turns, strict=True):
             seconds, superlink = np.median(costs, axis=0)
             line += [f"{seconds:.2f}", f"{1000 * superlink:.0f}"]
         if baseline is not None:
             ratio = median(own.seconds / other.seconds for own, other in turns)
             line.append(f"{ratio:.2f}")
-            if nodes == 2:  # eight nodes compete for the cores of a small machine
+            if federation.is_printed:
                 report.results[key] = ratio
         lines.append(line)
     report.add("## The fixed time of a deployed task: FedAvg, all nodes on this machine", markdown(heads, lines))
