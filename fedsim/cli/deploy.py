@@ -11,7 +11,6 @@ import os
 import re
 import shutil
 import sys
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -44,6 +43,7 @@ from fedsim.flower.guard import STATE_VARIABLE
 from fedsim.flower.internals import require_supported
 from fedsim.flower.launch.app_files import PROJECT, app_files, listing, read_project
 from fedsim.flower.launch.certificates import check_host, renew_server
+from fedsim.flower.launch.cleanup import watched_folder
 from fedsim.flower.launch.commands import SERVER_COMMANDS, instructions, write_deployment, write_run_config
 from fedsim.flower.launch.federation_folder import further_instructions, next_run_folder, read_federation
 from fedsim.flower.launch.local import HOST, LocalDeployment, free_ports
@@ -342,13 +342,13 @@ def run_locally(launch: Mapping[str, Any], run_config: dict[str, str], out: Path
     files = app_files(launch["app"] and Path(launch["app"]), DeploymentConfig.parse(run_config))
     states = out.absolute() / "checkpoint"  # the nodes' own folders are temporary
     try:
-        with interruptible(), tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
-            folder, (port, *ports) = Path(temporary, "deployment"), free_ports(1 + launch["nodes"])
+        with interruptible(), watched_folder() as temporary:
+            folder, (port, *ports) = temporary / "deployment", free_ports(1 + launch["nodes"])
             commands = write_deployment(
                 folder, HOST, port, ports, launch["reply_bytes"], run_config, encrypted=launch["tls"]
             )
             write_files(folder / "app", files)
-            with LocalDeployment(folder, {STATE_VARIABLE: str(states)}) as deployment:
+            with LocalDeployment(temporary, {STATE_VARIABLE: str(states)}) as deployment:
                 deployment.start(commands)
                 deployment.run(commands.run, out, resume)
     except Interrupted as interruption:

@@ -6,8 +6,10 @@ import ast
 import os
 import shlex
 import signal
+import subprocess
 import sys
 import tempfile
+import time
 import traceback
 from dataclasses import replace
 from pathlib import Path
@@ -240,6 +242,45 @@ def test_a_signal_in_mid_run_stops_everything(
 ) -> None:
     assert deploy(monkeypatch, f"os.kill({os.getpid()}, {int(number)}); time.sleep(600)") == status
     assert capsys.readouterr().err.endswith(": superlink and supernodes have been stopped\n")
+
+
+KILLED = """
+import sys
+from fedsim.cli.main import main
+from fedsim.flower.launch import local
+local.PROGRAMS = sys.argv[1]
+main(sys.argv[2:])
+"""
+
+
+def test_after_a_kill_of_the_whole_process_group_the_programs_exit_and_the_keys_are_deleted(
+    monkeypatch: pytest.MonkeyPatch, folder: Path
+) -> None:
+    install_programs(monkeypatch, "node(0); node(1); start(); time.sleep(600)", GO_ON, GO_ON)
+    temporary = folder.parent / "temporary"
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    words = [sys.executable, "-c", KILLED, local.PROGRAMS, "deploy", "problem=quadratic", "--local", "2"]
+    with subprocess.Popen(words, start_new_session=True) as command:
+        while not (folder / "started").exists():
+            assert command.poll() is None
+            time.sleep(0.05)
+        started = psutil.Process(command.pid).children(recursive=True)
+        assert len(list(temporary.rglob("*.key"))) == 3
+        os.killpg(command.pid, signal.SIGKILL)
+
+    def running() -> list[psutil.Process]:
+        found = psutil.process_iter(["status"])
+        return [each for each in found if each in started and each.info["status"] != psutil.STATUS_ZOMBIE]
+
+    end = time.monotonic() + 60
+    while running() and time.monotonic() < end:
+        time.sleep(0.05)
+    left = running()
+    for process in left:
+        process.kill()
+    assert len(started) >= 4
+    assert left == []
+    assert list(temporary.glob("fedsim-*")) == []
 
 
 def test_a_deployment_may_be_replaced_with_its_logs_and_not_by_accident(

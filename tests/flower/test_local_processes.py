@@ -16,7 +16,7 @@ import pytest
 
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError
 from fedsim.core.process import interruptible
-from fedsim.flower.launch import local
+from fedsim.flower.launch import cleanup
 from fedsim.flower.launch.commands import Command
 from fedsim.flower.launch.local import LocalDeployment, Process
 from fedsim.runs.loading import DEPLOYMENT_FILE, MARKER
@@ -89,7 +89,7 @@ def test_no_other_process_is_stopped(deployment: LocalDeployment) -> None:
 def test_a_process_that_ignores_the_signal_is_killed(
     deployment: LocalDeployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local, "GRACE_SECONDS", 0.5)
+    monkeypatch.setattr(cleanup, "GRACE_SECONDS", 0.5)
     deaf, polite = python(deployment, DEAF, "deaf"), python(deployment, WAIT, "polite")
     until(lambda: deaf.log.read_text() == "deaf\n")
     deployment.stop()
@@ -102,7 +102,7 @@ def test_stopping_ends_if_a_process_cannot_be_killed(
     deaf = python(deployment, DEAF)
     until(lambda: deaf.log.read_text() == "deaf\n")
     with monkeypatch.context() as patched:
-        patched.setattr(local, "GRACE_SECONDS", 0.2)
+        patched.setattr(cleanup, "GRACE_SECONDS", 0.2)
         patched.setattr(psutil.Process, "kill", lambda self: None)  # as if it hung in the kernel
         deployment.stop()
     assert deaf.status is None
@@ -161,7 +161,7 @@ def test_a_signal_that_is_ignored_stays_ignored(signals: None) -> None:
 
 
 def test_signals_do_not_interrupt_stopping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signals: None) -> None:
-    monkeypatch.setattr(local, "GRACE_SECONDS", 1.0)
+    monkeypatch.setattr(cleanup, "GRACE_SECONDS", 1.0)
     deaf: list[Process] = []
 
     def impatient() -> None:

@@ -24,10 +24,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-import psutil
-
 from fedsim.core.errors import ConfigError, Interrupted, SimulationError, one_line
 from fedsim.core.messages.repeats import PREFIX, shown_texts
+from fedsim.flower.launch.cleanup import GRACE_SECONDS, mark_of, stop_processes
 from fedsim.flower.launch.commands import Command, Commands
 from fedsim.flower.messages import STARTED
 from fedsim.flower.programs.proxies import without_proxy
@@ -44,9 +43,6 @@ PROGRAMS = sysconfig.get_path("scripts")
 
 START_SECONDS = 120.0
 """How long the superlink may take to start. On an idle machine it takes two to four seconds."""
-
-GRACE_SECONDS = 30.0
-"""How long processes may take to exit before they are killed. The run's server must save its model in this time."""
 
 CHECK_SECONDS = 0.5
 """The time between two checks of the processes."""
@@ -85,11 +81,8 @@ class Process:
 class LocalDeployment:
     """The processes of a deployment on this machine. All are stopped at the end of the ``with`` block.
 
-    The environment variable ``FLWR_HOME`` of each process is a folder below ``folder``. Processes inherit this variable
-    from those that start them. So all processes of the deployment can be found, even if their parents have exited.
-
     Args:
-        folder: the folder with the deployment's files, as an absolute path.
+        folder: the folder for the logs, as an absolute path. It identifies the deployment's processes.
         environment: further environment variables of the processes.
     """
 
@@ -175,6 +168,7 @@ class LocalDeployment:
             **os.environ,
             **command.environment,
             **self.environment,
+            mark_of(self.folder): "1",
             "PATH": os.pathsep.join([PROGRAMS, os.environ.get("PATH", os.defpath)]),
             "PYTHONUNBUFFERED": "1",  # so that logs are complete at any time
             **without_proxy(),
@@ -226,26 +220,8 @@ class LocalDeployment:
                 raise process.failure("all supernodes have exited")
 
     def stop(self) -> None:
-        """Terminate all processes, children before their parents, and kill those that do not exit in time."""
-        began, terminated = time.monotonic(), set()
-        while running := self._running():
-            waited = time.monotonic() - began
-            if waited > 2 * GRACE_SECONDS:  # a process that hangs in the kernel cannot be killed
-                return
-            parents = {process.info["ppid"] for process in running}
-            for process in running:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    if waited > GRACE_SECONDS:
-                        process.kill()
-                    elif process.pid not in parents and process.pid not in terminated:
-                        terminated.add(process.pid)
-                        process.terminate()
-            time.sleep(0.05)
-
-    def _running(self) -> list[psutil.Process]:
-        """Return all running processes of this deployment."""
-        found = psutil.process_iter(["ppid", "environ"])
-        return [each for each in found if str(self.folder) in (each.info["environ"] or {}).get("FLWR_HOME", "")]
+        """Stop all processes that were started here, and those that they have started."""
+        stop_processes(self.folder)
 
 
 def _error_of_run(process: Process) -> ConfigError | SimulationError:
