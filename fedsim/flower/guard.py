@@ -25,8 +25,9 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from functools import cache
+from importlib import metadata
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
@@ -96,8 +97,7 @@ def superlink(arguments: Iterable[str]) -> int:
         if not text.isdecimal():
             raise ConfigError(f"--largest-reply={text}: must be a whole number >= 1")
         largest_reply = check_int("--largest-reply", int(text), minimum=1)
-    _prepare("flower-superlink", flower_arguments)
-    program = internals.flower_superlink
+    program = _prepared("flower-superlink", flower_arguments)
     internals.require(*internals.USED_WHILE_SERVING)
     replies, chunk_bytes = ReplyFilter(largest_reply and with_headers(largest_reply)), internals.ARRAY_CHUNK_BYTES
 
@@ -118,10 +118,9 @@ def superlink(arguments: Iterable[str]) -> int:
     return 0
 
 
-def supernode(arguments: Iterable[str]) -> int:
-    """Run ``flower-supernode`` with these arguments and access control, and return the exit status."""
-    _prepare("flower-supernode", arguments)
-    program = internals.flower_supernode
+def supernode(arguments: Iterable[str]) -> NoReturn:
+    """Run ``flower-supernode`` with these arguments and access control. This ends the process."""
+    program = _prepared("flower-supernode", arguments)
     _install_guard("supernode_app", SUPERNODE_PATHS)
     internals.wrap_here("retries_of_node", retrying_lost_connections)
     internals.wrap_here("node_signs", waiting_for_uploads)
@@ -134,8 +133,8 @@ def supernode(arguments: Iterable[str]) -> int:
     program()
     # Flower returns only after an error, such as an expired certificate. The thread of its web server would keep the
     # process alive without a connection, and systemd would not restart it.
-    internals.flwr_exit(internals.CONNECTION_ERROR, "The supernode has ended after the error above.")
-    return 1
+    logger.error("The supernode has ended after the error above.")
+    os._exit(1)
 
 
 def _home() -> Path:
@@ -143,14 +142,15 @@ def _home() -> Path:
     return Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser().absolute()
 
 
-def _prepare(program: str, arguments: Iterable[str]) -> None:
-    """Set the arguments and the environment for a program of Flower, so that no request bypasses the guard."""
+def _prepared(program: str, arguments: Iterable[str]) -> Any:
+    """Return the function of a program of Flower. Set its arguments, and an environment without ways past the guard."""
     internals.require_supported()
     sys.argv = [program, *arguments]
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--host", nargs="?")  # the program's own processes connect to this address
     os.environ.update(without_proxy(parser.parse_known_args(sys.argv[1:])[0].host or "localhost"))
     os.environ["FORWARDED_ALLOW_IPS"] = ""  # otherwise a request could claim another sender in its header
+    return metadata.distribution("flwr").entry_points[program].load()
 
 
 def _install_guard(factory: str, public_paths: str, max_bytes: _Limit = None) -> None:

@@ -35,17 +35,9 @@ NAMES = {
     **APP_NAMES,
     "ErrorCode": "flwr.common.constant:ErrorCode",
     "RunNotRunning": "flwr.supercore.run:RunNotRunningException",
-    "older_mods": "flwr.client.mod",
     "ARRAY_CHUNK_BYTES": "flwr.common.constant:FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE",
-    "SUPERLINK_ID": "flwr.common.constant:SUPERLINK_NODE_ID",
-    "PushObjectResponse": "flwr.proto.message_pb2:PushObjectResponse",
-    "flower_superlink": "flwr.superlink.cli:flower_superlink",
-    "flower_supernode": "flwr.supernode.cli:flower_supernode",
-    "flwr_exit": "flwr.supercore.exit:flwr_exit",
-    "CONNECTION_ERROR": "flwr.supercore.exit:ExitCode.SUPERNODE_CONNECTION_ERROR",
     "flwr_clientapp": "flwr.supernode.cli.flwr_clientapp:flwr_clientapp",
     "exit_handlers": "flwr.supercore.exit.exit_handler:trigger_exit_handlers",
-    "EXIT_SIGNALS": "flwr.supercore.exit.signal_handler:SIGNAL_TO_EXIT_CODE",
     "node_stores": "flwr.supernode.start_client_internal:_insert_message",
     "fleet_handlers": "flwr.superlink.servicer.fleet.fleet_handlers",
     "runtime_handlers": "flwr.superlink.servicer.runtime.runtime_handlers",
@@ -70,7 +62,6 @@ NAMES = {
     "web_server_config": "uvicorn:Config.__init__",
     "web_connection": "uvicorn.protocols.http.auto:AutoHTTPProtocol",
     # The following methods are called on objects that Flower passes to fedsim.
-    "get_nodes": "flwr.superlink.grid.http_grid:HttpGrid.get_nodes",
     "get_node_info": "flwr.server.superlink.linkstate:LinkState.get_node_info",
     "delete_node": "flwr.server.superlink.linkstate:LinkState.delete_node",
     "get_run": "flwr.server.superlink.linkstate:LinkState.get_run",
@@ -84,9 +75,7 @@ REPLY_HANDLERS = (
 )  # fmt: skip
 """The functions of a superlink that fedsim replaces, to filter replies, repeat lost answers and time transfers."""
 
-USED_WHILE_SERVING = (
-    "SUPERLINK_ID", "PushObjectResponse", "get_node_info", "delete_node", "get_run", "cancel_messages",
-)  # fmt: skip
+USED_WHILE_SERVING = ("get_node_info", "delete_node", "get_run", "cancel_messages")
 """The names that these replacements need later. A superlink checks them at its start."""
 
 CHUNK_VARIABLE = "FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE"
@@ -190,7 +179,7 @@ def require_replaceable(name: str) -> None:
 
 def skip_node_programs() -> None:
     """Let ``flwr_clientapp`` be imported without the ``__init__`` of its package, which imports the whole supernode."""
-    name = NAMES["flower_supernode"].partition(":")[0]
+    name = NAMES["flwr_clientapp"].rpartition(".")[0]
     if name not in sys.modules and (spec := find_spec(name)) is not None:
         sys.modules[name] = module_from_spec(spec)
 

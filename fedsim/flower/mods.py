@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from flwr.app import Context, Error, Message
+from flwr.client import mod as older
 from flwr.clientapp import ClientApp, mod
 from typing_extensions import override
 
 from fedsim.flower import client_app, internals
-from fedsim.flower.internals import older_mods as older
 
 _Mod = Callable[[Message, Context, Callable[[Message, Context], Message]], Message]
 

@@ -28,7 +28,7 @@ def main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # the user's code must not wait for input
     internals.skip_node_programs()
     internals.wrap_here("exit_of_task", lambda _: _end_task)
-    handlers = {number: signal.getsignal(number) for number in internals.EXIT_SIGNALS}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)}
     while line := lines.get():
         token, offset = line.split()
         sys.argv = [*arguments, "--token", token]

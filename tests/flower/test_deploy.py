@@ -273,7 +273,7 @@ def test_without_flower_one_line_says_what_to_install(
     monkeypatch.setattr(command_line, "find_spec", lambda name: None)
     assert main([command]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith(f"fedsim: {command}: needs Flower, which is not installed: pip install 'flwr>=1.41,")
+    assert line.startswith(f"fedsim: {command}: needs Flower, which is not installed: pip install 'flwr>=1.47,")
 
 
 def test_settings_of_the_deployment_are_passed_on(capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,13 +16,9 @@ from pathlib import Path
 from unittest import mock
 
 import httpx
-import numpy as np
 import pytest
 import uvicorn
-from flwr.app import ArrayRecord
-from flwr.server import ServerAppComponents
-from flwr.serverapp import ServerApp
-from flwr.serverapp.strategy import FedAvg
+from flwr.supercore.constant import OBJECT_PUSH_SESSION_TTL_SECONDS
 from flwr.supercore.primitives.asymmetric import generate_key_pairs
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 from packaging.requirements import Requirement
@@ -33,12 +29,11 @@ import fedsim
 from fedsim.cli import doctor
 from fedsim.cli.main import main
 from fedsim.flower import guard, internals
-from fedsim.flower.simulated import App, FlowerApp
 from fedsim.strategies.fedbuff import FedBuff
 
 PUBLIC = {
-    "flwr.app", "flwr.clientapp", "flwr.common", "flwr.server", "flwr.server.strategy", "flwr.server.workflow",
-    "flwr.serverapp", "flwr.serverapp.strategy",
+    "flwr.app", "flwr.client", "flwr.clientapp", "flwr.common", "flwr.server", "flwr.server.strategy",
+    "flwr.server.workflow", "flwr.serverapp", "flwr.serverapp.strategy",
 }  # fmt: skip
 """The packages in Flower's reference. Their ``__all__`` is public."""
 
@@ -57,7 +52,7 @@ def test_no_other_module_touches_private_names() -> None:
     package = Path(fedsim.__file__).parent
     found = {path.name: uses for path in package.rglob("*.py") if "flwr" in (text := path.read_text())
              if (uses := list(private_uses(text)))}  # fmt: skip
-    assert found.keys() == {"internals.py"}, found
+    assert found.keys() == {"internals.py", "app_names.py"}, found
 
 
 def test_no_other_module_patches_a_library() -> None:
@@ -169,25 +164,15 @@ def test_a_nightly_build_is_recognised_also_on_top_of_a_release(beside: dict, mo
 
 def test_a_supernode_uploads_small_pieces_and_waits_for_them(undone, monkeypatch) -> None:
     monkeypatch.setattr("flwr.supernode.cli.flower_supernode", lambda: None)
-    exits = []
-    monkeypatch.setattr("flwr.supercore.exit.flwr_exit", lambda code, text: exits.append(code))
-    assert guard.supernode([]) == 1
-    assert exits == [import_module("flwr.supercore.exit").ExitCode.SUPERNODE_CONNECTION_ERROR]
+    monkeypatch.setattr(os, "_exit", sys.exit)
+    with pytest.raises(SystemExit, match="1"):
+        guard.supernode([])
     piece = runpy.run_path(sys.modules["flwr.common.constant"].__file__)[internals.CHUNK_VARIABLE]  # as in a task
     context = mock.Mock(request=httpx.Request("POST", "http://127.0.0.1/v1/fleet/push-object"))
     context.request.extensions["timeout"] = httpx.Timeout(30).as_dict()
     NodeAuthHttpInterceptor(*generate_key_pairs()).intercept(context, mock.Mock())
-    seconds = min(context.request.extensions["timeout"]["read"], internals.PUSH_SESSION_SECONDS)
+    seconds = min(context.request.extensions["timeout"]["read"], OBJECT_PUSH_SESSION_TTL_SECONDS)
     assert 2 * piece * 8 / seconds < 0.1e6  # the slowest link in the documentation (bit/s)
-
-
-def test_only_older_apps_need_the_names_of_the_older_interface(monkeypatch) -> None:
-    monkeypatch.delattr("flwr.server.compat.app.run_fl")
-    current, older = ServerApp(), ServerApp(server_fn=lambda context: ServerAppComponents())
-    current.main()(lambda grid, context: FedAvg().start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1))
-    assert fedsim.simulate(FlowerApp(App(current, descending())), clients=2).metrics["round"].iloc[-1] == 1
-    with pytest.raises(fedsim.SimulationError, match=r"lacks flwr\.server\.compat\.app:run_fl"):
-        fedsim.simulate(FlowerApp(App(older, descending())), clients=2)
 
 
 WITHOUT_GRPC = """

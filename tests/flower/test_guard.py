@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -22,7 +23,7 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.app.message import remove_content_from_message
 from flwr.common.constant import NOOP_FLWR_AID
 from flwr.common.serde import message_to_proto
-from flwr.proto.fleet_pb2 import ActivateNodeRequest, PullMessagesRequest, PushMessagesRequest
+from flwr.proto.fleet_pb2 import ActivateNodeRequest, PullMessagesRequest, PushMessagesRequest, PushMessagesResponse
 from flwr.proto.message_pb2 import PushObjectRequest
 from flwr.proto.node_pb2 import Node
 from flwr.proto.runtime_pb2 import GetNodesRequest, PullAppMessagesRequest
@@ -39,6 +40,7 @@ from fedsim.flower import guard, internals
 from fedsim.flower.guard import SUPERLINK_PATHS, Guard, ReplyFilter, is_same_user
 from fedsim.flower.launch.local import free_ports
 from fedsim.flower.messages import DeploymentConfig
+from fedsim.flower.programs import reply_filter
 from fedsim.flower.programs.lost_answers import RepeatedAnswers, retrying_lost_connections
 
 OTHER_USER = 54321
@@ -253,25 +255,39 @@ class Link:
         ReplyFilter(max_bytes).install(self.fleet, self.runtime)  # type: ignore[arg-type]
         TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = self.run, 1, self.task.task_id
 
-    def ask(self, node: int) -> Message:
+    def send(self, node: int) -> Message:
         """The server sends a task."""
         message = Message(RecordDict(), node, "train.work", ttl=60.0)
         message.metadata.__dict__["_message_id"] = message.object_id
-        assert self.state.store_message_ins(message)
+        assert self.state.store_messages([message]) == [True]
+        self.state.object_store.preregister(self.run, get_object_tree(message))
         return message
 
-    def answer(self, node: int, reply: Message, other: Message | None = None, times: int = 1) -> Iterator[None]:
-        """A node sends a reply, one object at each step; with ``other``, the objects of this message instead.
+    def tasks_of(self, node: int) -> list[str]:
+        """A node pulls its next message."""
+        request = PullMessagesRequest(node=Node(node_id=node))
+        answer = self.fleet.pull_messages(request=request, state=self.state, store=self.state.object_store)
+        return [each.metadata.message_id for each in answer.messages_list]
 
-        It sends each request ``times`` times.
-        """
-        me, other = Node(node_id=node), other or reply
+    def ask(self, node: int) -> Message:
+        """The server sends a task, and the node receives it."""
+        message = self.send(node)
+        self.state.acknowledge_messages(self.tasks_of(node))
+        return message
+
+    def begin(self, node: int, reply: Message, content: Message) -> PushMessagesResponse:
+        """A node begins a reply, and announces the objects of ``content``."""
         reply.metadata.__dict__["_message_id"] = reply.object_id
-        objects = {name: each.deflate() for name, each in get_all_nested_objects(other).items()}
-        plain = message_to_proto(remove_content_from_message(reply))
-        begun = PushMessagesRequest(node=me, messages_list=[plain], message_object_trees=[get_object_tree(other)])
+        plain, tree = message_to_proto(remove_content_from_message(reply)), get_object_tree(content)
+        request = PushMessagesRequest(node=Node(node_id=node), messages_list=[plain], message_object_trees=[tree])
+        return self.fleet.push_messages(request=request, state=self.state)
+
+    def answer(self, node: int, reply: Message, times: int = 1) -> Iterator[None]:
+        """A node sends a reply, one object at each step, and each request ``times`` times."""
+        me = Node(node_id=node)
+        objects = {name: each.deflate() for name, each in get_all_nested_objects(reply).items()}
         for _ in range(times):
-            response = self.fleet.push_messages(request=begun, state=self.state)
+            response = self.begin(node, reply, reply)
         for name in response.objects_to_push:
             yield
             part = PushObjectRequest(
@@ -282,7 +298,7 @@ class Link:
 
     def pulled(self, *asked: Message) -> list[str]:
         """Which of these messages have been answered, as the server is told."""
-        request = PullAppMessagesRequest(message_ids=[each.metadata.message_id for each in asked])
+        request = PullAppMessagesRequest(reply_to_message_ids={"vals": [each.metadata.message_id for each in asked]})
         found = self.runtime.pull_messages(request, self.state, self.task)
         return [each.metadata.reply_to_message_id for each in found.messages_list]
 
@@ -330,23 +346,36 @@ def test_a_reply_whose_requests_are_all_repeated_counts_once() -> None:
     assert link.state.get_nodes(link.run) == set(link.nodes)
 
 
-@pytest.mark.parametrize("end", ["confirmed", "run stopped"])
-def test_a_task_is_handed_out_until_its_node_has_it(end: str) -> None:
+def test_a_reply_is_complete_although_another_node_sends_its_objects_before_a_repeated_beginning() -> None:
     link = Link(10_000)
-    task, store = link.ask(link.nodes[0]), link.state.object_store
-    store.preregister(link.run, get_object_tree(task))
+    slow, quick = (link.ask(node) for node in link.nodes)
+    reply = reply_to(slow, link.nodes[0])
+    next(link.answer(link.nodes[0], reply))  # the answer to this beginning is lost
+    list(link.answer(link.nodes[1], reply_to(quick, link.nodes[1])))  # with the same array
+    list(link.answer(link.nodes[0], reply))
+    assert link.pulled(slow) == [slow.metadata.message_id]
 
-    def pull() -> list[str]:
-        request = PullMessagesRequest(node=Node(node_id=link.nodes[0]))
-        answer = link.fleet.pull_messages(request=request, state=link.state, store=store)
-        return [each.metadata.message_id for each in answer.messages_list]
 
-    assert pull() == pull() == pull() == [task.metadata.message_id]
-    if end == "confirmed":
-        store.delete(task.metadata.message_id)
-    else:
-        link.state.stop_run(link.run)
-    assert pull() == []
+def test_an_incomplete_reply_is_deleted_when_its_task_expires_and_no_late_one_is_stored(monkeypatch) -> None:
+    link = Link(10_000)
+    begun, late = (link.ask(node) for node in link.nodes)
+    upload = link.answer(link.nodes[0], reply_to(begun, link.nodes[0]))
+    next(upload)
+    next(upload)
+    monkeypatch.setattr(reply_filter, "time", SimpleNamespace(time=lambda: time.time() + 61))
+    with pytest.raises(HTTPException, match="403"):
+        list(link.answer(link.nodes[1], reply_to(late, link.nodes[1])))
+    assert link.pulled(begun, late) == []
+    assert len(link.state.object_store) == 0
+
+
+def test_flower_hands_out_a_task_until_its_node_has_it() -> None:
+    link = Link(10_000)
+    node = link.nodes[0]
+    name = link.send(node).metadata.message_id
+    assert link.tasks_of(node) == link.tasks_of(node) == [name]
+    link.state.acknowledge_messages([name])
+    assert link.tasks_of(node) == []
 
 
 def test_a_node_may_repeat_its_activation_but_no_second_node_uses_its_key() -> None:
@@ -369,25 +398,34 @@ def test_a_node_retries_a_broken_handshake_but_not_a_wrong_certificate() -> None
 
 def test_a_node_cannot_fill_the_memory_by_beginning_a_reply_again() -> None:
     link = Link(10_000)
-    task = link.ask(link.nodes[0])
-    reply = reply_to(task, link.nodes[0])
-    answers = (link.answer(link.nodes[0], reply, reply_to(task, link.nodes[0], count)) for count in range(500, 510))
-    with pytest.raises(HTTPException, match=r"413.*at most 10000 bytes"):
-        list(map(list, answers))
+    node = link.nodes[0]
+    task = link.ask(node)
+    reply = reply_to(task, node)
+    list(link.answer(node, reply))
+    stored = len(link.state.object_store)
+    with pytest.raises(HTTPException, match=r"403.*has a reply already"):
+        list(link.answer(node, reply_to(task, node, 500)))
+    link.begin(node, reply, reply_to(task, node, 501))
+    assert len(link.state.object_store) == stored
 
 
-def test_a_node_neither_answers_for_another_nor_gives_it_tasks() -> None:
+@pytest.mark.parametrize("forgery", ["in its name", "in the own name", "a task", "a reply to it", "a task as a reply"])
+def test_a_node_neither_answers_for_another_nor_sends_it_messages(forgery: str) -> None:
     link = Link(10_000)
-    asked = link.ask(link.nodes[1])
+    node, other = link.nodes
+    own_task, other_task = link.ask(node), link.ask(other)
+    message = {
+        "in its name": reply_to(other_task, other),
+        "in the own name": reply_to(other_task, node),
+        "a task": Message(array(1), other, "train.work", ttl=60.0),
+        "a reply to it": reply_to(own_task, node),
+        "a task as a reply": reply_to(own_task, 1),  # 1 is the id of the superlink
+    }[forgery]
+    if message.metadata.reply_to_message_id == own_task.metadata.message_id:
+        message.metadata.dst_node_id = other
     with pytest.raises(HTTPException, match="403"):
-        list(link.answer(link.nodes[0], reply_to(asked, link.nodes[1])))
-    task = Message(array(1), link.nodes[1], "train.work", ttl=60.0)  # as the server's: its source is the superlink
-    assert task.metadata.src_node_id == 1
-    with pytest.raises(HTTPException, match="403"):
-        list(link.answer(link.nodes[0], task))
-    assert [each.metadata.message_id for each in link.state.get_message_ins(link.nodes[1], None)] == [
-        asked.metadata.message_id
-    ]
+        list(link.answer(node, message))
+    assert link.tasks_of(other) == link.pulled(own_task, other_task) == []
 
 
 def test_the_server_is_told_the_name_that_a_key_is_registered_under() -> None:

@@ -10,6 +10,7 @@ from unittest import mock
 
 import httpx
 import pytest
+from flwr.common import now
 from flwr.common.constant import SYSTEM_TIME_TOLERANCE, TIMESTAMP_HEADER, TIMESTAMP_TOLERANCE
 from flwr.supercore.primitives.asymmetric import generate_key_pairs
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
@@ -55,7 +56,7 @@ def test_a_rejected_node_and_its_tasks_take_the_time_of_the_superlink(ahead: int
     offset = node_clock.offset_seconds()
     with internals.replaced("clock_of_flower", own_clock):  # as in the process of the tasks
         node_clock.shift(offset)
-        assert internals.now() == there
+        assert now() == there
     assert statuses(NOW + timedelta(days=1)) == [401, 200]  # one of the clocks was set meanwhile
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from itertools import groupby
 
 import psutil
 import pytest
 from flwr.app import Message, Metadata, RecordDict
 from flwr.supercore.constant import TaskType
+from flwr.supercore.inflatable.inflatable_object import get_object_tree
 from flwr.supercore.object_store.in_memory_object_store import InMemoryObjectStore
 from flwr.supernode.nodestate.in_memory_nodestate import InMemoryNodeState
 from support.machines import Machines
@@ -104,16 +106,22 @@ def test_one_process_serves_a_run_until_a_task_fails_the_run_ends_or_the_node_is
     assert outcomes[1] == ["applied"] * 5
 
 
-def test_a_message_whose_run_ends_during_its_download_is_dropped():
+@pytest.mark.parametrize("why", ["its run has ended", "it has expired"])
+def test_a_message_that_is_outdated_after_its_download_is_dropped(why: str):
     state = InMemoryNodeState(InMemoryObjectStore())
-    message = Message(RecordDict(), metadata=Metadata(7, "old", 1, 2, "", "", 0.0, 60.0, "train"))
+    state.set_node_id(2)
+    created = time.time() - {"its run has ended": 0, "it has expired": 61}[why]
+    message = Message(RecordDict(), metadata=Metadata(7, "old", 1, 2, "", "", created, 60.0, "train"))
 
     def receive(state, get_run):
-        state.create_task(task_type=TaskType.CLIENT_APP, run_id=7, fab_hash="0")
-        state.store_message(message)
+        state.create_task(task_type=TaskType.CLIENT_APP, run_id=7, space_id=None, fab_hash="0")
+        state.object_store.preregister(7, get_object_tree(message))
+        state.store_messages([message])
+        return {"its run has ended": None, "it has expired": 7}[why]
 
     runner = TaskRunner()
     runner._replace_superexec(["flower-superexec", "--parent-pid", "1"])
-    assert runner._receive_and_run(receive, state=state, get_run=None) is None
+    runner._receive_and_run(receive, state=state, get_run=None)
     assert not state.get_tasks(statuses=["pending"])
-    assert not state.get_messages_legacy()
+    assert not state.get_messages(dst_node_id=2)
+    assert len(state.object_store) == 0

@@ -15,6 +15,8 @@ from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any
 
+from flwr.common import now
+
 from fedsim.flower import internals
 
 logger = logging.getLogger("flwr")
@@ -28,7 +30,7 @@ def follow_superlink() -> None:
 
     def signing_again(sign_and_send: Callable[..., Any]) -> Callable[..., Any]:
         def intercept(signer: Any, context: Any, send: Callable[..., Any]) -> Any:
-            unsigned, signed_at = context.request.headers.copy(), internals.now()
+            unsigned, signed_at = context.request.headers.copy(), now()
             response = sign_and_send(signer, context, send)
             if response.status_code == HTTPStatus.UNAUTHORIZED and _take_time(response, signed_at):
                 context.request.headers = unsigned
@@ -37,13 +39,13 @@ def follow_superlink() -> None:
 
         return intercept
 
-    internals.require("now", "clock_of_flower")
+    internals.require("clock_of_flower")
     internals.wrap_here("node_signs", signing_again)
 
 
 def offset_seconds() -> float:
     """Return how far Flower's clock in this process is ahead of the machine's."""
-    return float((internals.now() - datetime.now(UTC)).total_seconds())
+    return float((now() - datetime.now(UTC)).total_seconds())
 
 
 def _take_time(response: Any, signed_at: datetime) -> bool:

@@ -12,8 +12,6 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from fedsim.flower import internals
-
 logger = logging.getLogger("flwr")
 
 
@@ -30,12 +28,15 @@ class Upload:
     """Size of the objects that have arrived, and of the request that has announced them."""
     max_bytes: int | None
     """The size that the reply may have; None for no limit."""
+    receipt: Any = None
+    """Flower's answer to an object that it has stored."""
 
 
 @dataclass
 class DeliveredTask:
     """A message that a node has pulled, and whose reply the server has not pulled."""
 
+    sender: int
     node: int
     run_id: int
     expires: float
@@ -82,7 +83,7 @@ class ReplyFilter:
         response = original(request=request, state=state, store=store)
         for message in response.messages_list:
             head = message.metadata
-            task = DeliveredTask(head.dst_node_id, head.run_id, head.created_at + head.ttl)
+            task = DeliveredTask(head.src_node_id, head.dst_node_id, head.run_id, head.created_at + head.ttl)
             with self._lock:
                 self._tasks.setdefault(head.message_id, task)
         return response
@@ -95,7 +96,7 @@ class ReplyFilter:
             task = self._tasks.get(head.reply_to_message_id)
             if task is None or (task.node, task.run_id) != (node, head.run_id) or time.time() > task.expires:
                 raise _http_error(403, "a node can only reply to its own tasks, within their time to live")
-            if head.dst_node_id != internals.SUPERLINK_ID:
+            if head.dst_node_id != task.sender:
                 raise _http_error(403, "a node can only reply to the server")
             if task.upload is None:
                 max_bytes = self.max_bytes and max(self.max_bytes, self._needed_by(head.run_id, state))
@@ -117,14 +118,14 @@ class ReplyFilter:
             # After the server has pulled a reply, a repetition gets this error. The node then ends its upload.
             if upload is None:
                 raise _http_error(403, "this object belongs to no reply")
-            if request.object_id not in upload.missing:
-                return internals.PushObjectResponse(stored=request.object_id in upload.answer.objects_to_push)
+            if request.object_id not in upload.missing and request.object_id in upload.answer.objects_to_push:
+                return upload.receipt
             nbytes = upload.nbytes + len(request.object_content)
             self._check_size(nbytes, upload.max_bytes, request.node.node_id, state)
             response = original(request=request, state=state)
             if response.stored:
-                upload.nbytes = nbytes
-                upload.missing.remove(request.object_id)
+                upload.nbytes, upload.receipt = nbytes, response
+                upload.missing.discard(request.object_id)
             return response
 
     def _needed_by(self, run_id: int, state: Any) -> int:

@@ -81,7 +81,7 @@ class TaskRunner:
         while state.get_task_by_token(token) is not None and process.poll() is None:
             self._waits.sleep(0.15)  # 5 ms at first; after it, the polls for tasks are frequent again
             self._stop_after_run(get_run)
-        replies = state.get_messages(dst_node_id=internals.SUPERLINK_ID)
+        replies = state.get_messages(dst_node_id=message.metadata.src_node_id)
         if state.finish_task(task.task_id, "failed", "its process has exited") or not replies:
             self._stop()
             time.sleep(1.0)  # if all programs are being stopped, the server must not count this task as failed
