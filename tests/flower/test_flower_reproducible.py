@@ -28,9 +28,10 @@ from support.flower_apps import answering, drawing, flower, starting, to
 import fedsim
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, availability, compute
-from fedsim.flower.internals import TESTED
-from fedsim.flower.simulated import grid as internals
+from fedsim.flower.internals import TESTED, set_id
 from fedsim.flower.simulated.clients import seeded_for_app
+from fedsim.flower.simulated.grid import ERRORS, error_reply
+from fedsim.flower.simulated.replacements import flower_server
 
 STRATEGIES = {
     "FedAvg": lambda: FedAvg(fraction_train=0.5, fraction_evaluate=0.3),
@@ -127,7 +128,7 @@ def states():
         "random": random.getstate(),
         "numpy": np.random.get_state()[1].tolist(),
         "torch": torch.get_rng_state().tolist(),
-        "sleep": (time.sleep, strategy_utils.sleep),
+        "sleep": (time.sleep, strategy_utils.sleep, strategy_utils.send_and_receive.__code__),
         "methods": [vars(kind).copy() for kind in (Strategy, OlderStrategy, SimpleClientManager)],
         "import": (builtins.__import__, signal.getsignal(signal.SIGURG)),
         "identity": [getattr(TaskIdentity, name) for name in ("_task_id", "_run_id", "_node_id")],
@@ -172,9 +173,9 @@ def test_flower_keeps_ids_where_we_set_them(monkeypatch):
         monkeypatch.setattr(TaskIdentity, name, None)
     with pytest.raises(RuntimeError, match="not set"):
         to(0)
-    with internals.flower_server(NO_GRID):
+    with flower_server(NO_GRID):
         message = to(5)
-    internals.set_id(message, "mine")
+    set_id(message, "mine")
     assert (message.metadata.message_id, message.metadata.src_node_id, message.metadata.run_id) == ("mine", 1, 1)
     reply = Message(Error(code=0), reply_to=message)
     assert (reply.metadata.reply_to_message_id, reply.metadata.dst_node_id) == ("mine", 1)
@@ -188,7 +189,7 @@ def test_a_flower_that_keeps_ids_elsewhere_is_refused():
         metadata = Metadata()
 
     with pytest.raises(fedsim.SimulationError, match=f"keeps message ids elsewhere; .* flwr {TESTED}"):
-        internals.set_id(Changed(), "mine")
+        set_id(Changed(), "mine")
 
 
 def test_flowers_strategies_wait_by_the_sleep_we_replace():
@@ -201,7 +202,7 @@ def test_flowers_strategies_wait_by_the_sleep_we_replace():
 
         set_run = run = create_message = push_messages = pull_messages = send_and_receive = None
 
-    with internals.flower_server(SimpleNamespace(wait_for_nodes=waits.append)):
+    with flower_server(SimpleNamespace(wait_for_nodes=waits.append)):
         strategy_utils.sample_nodes(NoNodes(), 1, 1)
     assert waits == [1]
 
@@ -209,17 +210,9 @@ def test_flowers_strategies_wait_by_the_sleep_we_replace():
 def test_errors_have_flowers_codes():
     from flwr.common.constant import ErrorCode
 
-    with internals.flower_server(NO_GRID):
+    with flower_server(NO_GRID):
         message = to(5)
-    made = {why: internals.error_reply(why, message).error.code for why in internals.ERRORS}
+    made = {why: error_reply(why, message).error.code for why in ERRORS}
     unavailable = dict.fromkeys(("offline", "dropped", "interrupted"), ErrorCode.NODE_UNAVAILABLE)
-    assert made == {
-        **unavailable,
-        "failed": ErrorCode.CLIENT_APP_RAISED_EXCEPTION,
-        "deadline": ErrorCode.MESSAGE_UNAVAILABLE,
-    }
-    assert (ErrorCode.CLIENT_APP_RAISED_EXCEPTION, ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.NODE_UNAVAILABLE) == (
-        2,
-        3,
-        5,
-    )
+    assert made.pop("deadline") not in vars(ErrorCode).values()  # Flower has no such error
+    assert made == {**unavailable, "failed": ErrorCode.CLIENT_APP_RAISED_EXCEPTION}

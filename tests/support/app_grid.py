@@ -13,6 +13,8 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, Context, Error, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
+from flwr.serverapp.strategy import strategy_utils
+from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.flower import as_strategy, internals
 from fedsim.flower.dropin import hosts
@@ -81,7 +83,8 @@ class AppGrid(Grid):
         clock = SimpleNamespace(monotonic_ns=lambda: round(self.now * 1e9), sleep=self._sleep)
         with (
             mock.patch.object(hosts, "time", clock),
-            mock.patch.multiple(internals.TaskIdentity, _task_id=1, _run_id=1, _node_id=1),
+            mock.patch.multiple(strategy_utils, monotonic=lambda: self.now, sleep=self._sleep),
+            mock.patch.multiple(TaskIdentity, _task_id=1, _run_id=1, _node_id=1),
         ):
             yield
 

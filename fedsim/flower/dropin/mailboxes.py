@@ -17,8 +17,8 @@ from fedsim.core.errors import one_line
 from fedsim.core.event_queue import NS
 from fedsim.flower.dropin.hosts import Host
 from fedsim.flower.dropin.older_clients import from_older, misses_older_records, to_older
-from fedsim.flower.internals import ErrorCode
 from fedsim.flower.messages import MessageError
+from fedsim.flower.simulated.grid import NODE_UNAVAILABLE
 
 LIVES = 2
 """A message lives this many timeouts. A node that has missed the timeout can so still show when it has finished."""
@@ -27,11 +27,7 @@ PATIENCE, LEAST_PATIENCE = 20, 5 * NS
 """A node is *overdue* after this many times the longest duration of any reply so far, but not before the second value
 (ns). The server continues to expect its update, but measurements and evaluations do without it."""
 
-WHY_LOST = {
-    ErrorCode.NODE_UNAVAILABLE: "interrupted",
-    ErrorCode.MESSAGE_UNAVAILABLE: "dropped",
-    ErrorCode.REPLY_MESSAGE_UNAVAILABLE: "dropped",
-}
+WHY_LOST = {NODE_UNAVAILABLE: "interrupted"}
 """The word for :meth:`fedsim.Strategy.on_lost` by Flower's error code. Other codes are ``failed``."""
 
 

@@ -12,7 +12,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from flwr.app import ArrayRecord, RecordDict
+from flwr.app import Array, ArrayRecord, RecordDict
+from flwr.common import Parameters
 from flwr.serverapp.strategy import Result
 
 from fedsim.core.errors import ConfigError, SimulationError
@@ -79,6 +80,12 @@ def _combined(combine: Callable[..., Any], has_loss: bool, replies: list[RecordD
     metrics = combine([(read_weight(reply, key), dict(each)) for reply, each in zip(replies, own, strict=True)])
     loss = mean_metrics(replies, key).get("loss") if has_loss else None
     return metrics if loss is None else _Scored(loss, metrics)
+
+
+def arrays_of(parameters: Parameters) -> ArrayRecord:
+    """Return a model of the older interface as a record, whose names are the positions. No array is decoded yet."""
+    arrays = (Array(dtype="", shape=(), stype=parameters.tensor_type, data=each) for each in parameters.tensors)
+    return ArrayRecord({str(position): each for position, each in enumerate(arrays)})
 
 
 def evaluated(evaluate_fn: Callable[..., Any], number: int, arrays: ArrayRecord) -> Any:

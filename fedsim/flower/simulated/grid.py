@@ -21,45 +21,36 @@ from __future__ import annotations
 import copy
 import itertools
 import math
-import threading
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
-from types import SimpleNamespace
+from collections.abc import Callable, Iterable
 from typing import Any, NoReturn
 
 import numpy as np
-from flwr.app import Context, Error, Message, RecordDict
-from flwr.server import ClientManager, History, LegacyContext, Server, ServerConfig, SimpleClientManager
-from flwr.server.strategy import Strategy as OlderStrategy
-from flwr.server.workflow import DefaultWorkflow
+from flwr.app import Error, Message, RecordDict
 from flwr.serverapp import Grid
 from typing_extensions import override
 
-from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.federation import Reply, Task, Timer
 from fedsim.flower import internals
-from fedsim.flower.internals import ErrorCode, Run, replaced, set_id
 from fedsim.flower.simulated.clients import FIRST_NODE, RUN, AppClients, message_bytes
 from fedsim.flower.simulated.models import AppModels
-from fedsim.flower.simulated.older import without_threads
 from fedsim.flower.simulated.virtual_time import Timeline
 from fedsim.simulation.engine import Simulation
-from fedsim.strategy import Strategy
 
-SERVER_NODE = 1
-"""The id of the server in Flower."""
+CLIENT_APP_RAISED, EXPIRED, NODE_UNAVAILABLE = 2, 3, 5
+"""The codes of errors in Flower's messages. Flower itself no longer replies to an expired message, and leaves 3 unused.
+"""
 
 ERRORS = {
-    "offline": (ErrorCode.NODE_UNAVAILABLE, "the node is offline"),
-    "dropped": (ErrorCode.NODE_UNAVAILABLE, "the node dropped out"),
-    "interrupted": (ErrorCode.NODE_UNAVAILABLE, "the node went offline during its task"),
-    "failed": (ErrorCode.CLIENT_APP_RAISED_EXCEPTION, "the client app raised an exception"),
-    "deadline": (ErrorCode.MESSAGE_UNAVAILABLE, "the message's time to live is over"),
+    "offline": (NODE_UNAVAILABLE, "the node is offline"),
+    "dropped": (NODE_UNAVAILABLE, "the node dropped out"),
+    "interrupted": (NODE_UNAVAILABLE, "the node went offline during its task"),
+    "failed": (CLIENT_APP_RAISED, "the client app raised an exception"),
+    "deadline": (EXPIRED, "the message's time to live is over"),
 }
-"""Flower's error code and text for each way in which a task can be lost."""
+"""The error code and text for each way in which a task can be lost."""
 
 LONGEST_IDLE_POLLING = 8 * 86_400 * NS
 """How long (ns) a server app may poll for nodes while no message is under way. Then the run ends with an error. This is
@@ -101,7 +92,7 @@ class VirtualGrid(Grid, Timeline):
         self.ended_by: BaseException | None = None
         """The exception that has ended the run: an error or RunOverError. All later calls of the app raise it again."""
         self._advance = advance
-        self._run = Run.create_empty(RUN)
+        self._run = internals.Run.create_empty(RUN)
         self._unsent: dict[int, deque[tuple[Message, float]]] = {}
         """The messages that were not sent to a client yet, and when each expires (virtual s), by client id."""
         self._unanswered: set[str] = set()
@@ -121,12 +112,12 @@ class VirtualGrid(Grid, Timeline):
     # ---- Flower's interface, called by the server app -----------------------------------------------------
 
     @override
-    def set_run(self, run: Run) -> None:
+    def set_run(self, run: Any) -> None:
         self._run = run
 
     @property
     @override
-    def run(self) -> Run:
+    def run(self) -> Any:
         return self._run
 
     @override
@@ -165,9 +156,9 @@ class VirtualGrid(Grid, Timeline):
 
     @override
     def pull_messages(
-        self, message_ids: Iterable[str] | None = None, *, reply_to_message_ids: Iterable[str] | None = None
+        self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> list[Message]:
-        """Return the replies that have arrived to these messages, or to any. Flower 1.43 has renamed the argument."""
+        """Return the replies that have arrived to these messages, or to any. As in Flower, the argument has two names."""
         self._begin_call()
         if message_ids is None:
             message_ids = reply_to_message_ids
@@ -357,7 +348,7 @@ class VirtualGrid(Grid, Timeline):
         self._store_reply(message, flower_reply, reply)
 
     def lose(self, task: Task, why: str) -> None:
-        """Store an error as reply to the message of a lost task, as Flower does."""
+        """Store an error as reply to the message of a lost task."""
         message = self.clients.drop_task(task.id)
         self._store_reply(message, error_reply(why, message), None)
 
@@ -377,76 +368,10 @@ class VirtualGrid(Grid, Timeline):
             self.sim.reject(reply, "late")
 
     def _set_next_id(self, message: Message) -> None:
-        set_id(message, f"message-{next(self._numbers)}")
+        internals.set_id(message, f"message-{next(self._numbers)}")
 
 
 def error_reply(why: str, message: Message) -> Message:
-    """Return the error with which Flower replies to a message whose task is lost; ``why`` is a key of ``ERRORS``."""
+    """Return the error that replies to a message whose task is lost; ``why`` is a key of ``ERRORS``."""
     code, reason = ERRORS[why]
     return Message(Error(code=code, reason=f"Error: {reason}"), reply_to=message)
-
-
-@contextmanager
-def flower_server(grid: VirtualGrid) -> Iterator[None]:
-    """Within the block, make this process Flower's server, and let the code of Flower wait in virtual time.
-
-    Flower's older interfaces use threads. Here they are replaced, because a simulation runs in one thread:
-
-    * For ``server_fn`` and ``flwr.server.workflow``, a thread of Flower registers new nodes every five seconds. Here
-      this happens when the app requests the nodes.
-    * An older ``Server`` starts a thread for each client. Here ``DefaultWorkflow`` sends one batch of messages, and so
-      does a subclass, see :func:`without_threads`.
-
-    Args:
-        grid: the grid of the server app.
-    """
-    no_thread = SimpleNamespace(join=lambda: None)
-
-    def register_without_thread(grid: Grid, manager: ClientManager) -> tuple[Any, threading.Event, threading.Event]:
-        ready, stop = threading.Event(), threading.Event()
-        stop.set()  # so that the next function returns at once
-        internals.update_client_manager(grid, manager, stop, ready)  # from now on, its methods register new nodes
-        return no_thread, stop, ready
-
-    def wait_for(manager: SimpleClientManager, num_clients: int, timeout: int = 86_400) -> bool:
-        until = grid.now() + to_ns(timeout)
-        while manager.num_available() < num_clients and grid.now() < until:
-            grid.wait_for_nodes(1)
-        return manager.num_available() >= num_clients
-
-    def run_fl(server: Server, config: ServerConfig) -> History:
-        if isinstance(server.strategy, Strategy):
-            name = type(server.strategy).__name__
-            raise ConfigError(f"strategy={name}: is fedsim's; give Flower fedsim.flower.as_strategy({name}())")
-        if type(server) is not Server or not isinstance(server.strategy, OlderStrategy):  # such as `as_strategy`
-            register_without_thread(grid, server.client_manager())
-            with without_threads(server, grid, grid.now):
-                return flowers_run_fl(server, config)  # type: ignore[no-any-return]
-        context = Context(RUN, SERVER_NODE, {}, RecordDict(), {})
-        legacy_context = LegacyContext(context, config, server.strategy, server.client_manager())
-        grid.longest_ttl = math.inf if config.round_timeout is None else config.round_timeout
-        DefaultWorkflow()(grid, legacy_context)
-        return legacy_context.history
-
-    # Flower's `start_grid` would start the thread, too. It needs none: the workflow in `run_fl` registers the nodes.
-    nothing_started = no_thread, threading.Event(), SimpleNamespace(wait=lambda: None)
-    with (
-        replaced("own_task_id", 1),
-        replaced("own_run_id", RUN),
-        replaced("own_node_id", SERVER_NODE),
-        replaced("sleep_for_nodes", grid.wait_for_nodes),
-        replaced("manager_waits", wait_for),
-        ExitStack() as older,
-    ):
-        try:
-            older.enter_context(replaced("node_thread_of_workflow", register_without_thread))
-            flowers_run_fl = internals.run_fl
-            older.enter_context(replaced("run_fl", run_fl))
-            older.enter_context(replaced("node_thread_of_server", lambda *args, **kwargs: nothing_started))
-        except SimulationError as error:  # only apps with the older interfaces fail, and they all make such a manager
-            older.enter_context(replaced("manager_begins", partial(_raise, error)))
-        yield
-
-
-def _raise(error: Exception) -> None:
-    raise error

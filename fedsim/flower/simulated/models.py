@@ -127,7 +127,7 @@ class AppModels:
             returned = method(*args, **kwargs)
         for each in returned if isinstance(returned, tuple) else (returned,):
             if isinstance(each, Parameters):
-                self.publish(internals.parameters_to_arrayrecord(each, keep_input=True))
+                self.publish(internals.recorddict_compat.parameters_to_arrayrecord(each, keep_input=True))
             elif isinstance(each, ArrayRecord):
                 self.publish(each)
             elif isinstance(each, Mapping):

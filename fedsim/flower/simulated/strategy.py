@@ -20,9 +20,10 @@ from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.federation import Federation, Reply, Task
 from fedsim.flower.simulated.app_folder import App, AppFolder
 from fedsim.flower.simulated.clients import RUN, AppClients, ReplyToMessage, first_arrays, seeded_for_app
-from fedsim.flower.simulated.grid import SERVER_NODE, RunOverError, VirtualGrid, flower_server
+from fedsim.flower.simulated.grid import RunOverError, VirtualGrid
 from fedsim.flower.simulated.models import AppModels
 from fedsim.flower.simulated.reads import find_alike
+from fedsim.flower.simulated.replacements import SERVER_NODE, flower_server, require_tested_release
 from fedsim.flower.simulated.virtual_time import Timeline, choose_start
 from fedsim.pool import InlinePool
 from fedsim.problems import Problem
@@ -156,6 +157,7 @@ class FlowerApp(ServerProgram):
             raise ConfigError(f"problem={type(fed.problem).__name__}: a Flower app defines its problem; leave it out")
         if not isinstance(fed.pool, InlinePool):
             raise ConfigError(f"pool={fed.pool.name}: a Flower app runs in this process; use pool=inline")
+        require_tested_release()
         clock = self._clients.clock
         settings_hash = zlib.crc32(repr(sorted(self.run_config.items())).encode())
         clock.start = choose_start(Path.cwd(), fed.randomness("flower app: clock", settings_hash))
