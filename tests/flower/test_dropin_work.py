@@ -74,7 +74,7 @@ def test_the_line_to_change_is_found(tmp_path) -> None:
 
 
 def test_an_unread_rate_is_named(caplog) -> None:
-    flower(starting(lambda: as_strategy(FedAvg(), lr_key="lr", fraction_evaluate=0), 1, train_config=ConfigRecord()))
+    flower(starting(lambda: as_strategy(FedAvg(LocalSGD(lr=0.5)), lr_key="lr", fraction_evaluate=0), 1))
     assert "does not read the 'lr' that is sent" in caplog.text
 
 

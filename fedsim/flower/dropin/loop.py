@@ -21,7 +21,7 @@ import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client.sgd import rate_of_client
+from fedsim.client.sgd import has_default_rate, rate_of_client
 from fedsim.core.errors import SimulationError
 from fedsim.core.event_queue import NS, Phase
 from fedsim.federation import Reply
@@ -117,8 +117,10 @@ class AppRun(AppFederation):
             clients = self.connected_clients()
             logger.info("%d nodes train the initial model once, to measure their data and speeds", len(clients))
             steps = np.maximum(rule.local_steps(np.arange(self.clients), self.samples), 1).tolist()
-            rates = {i: rate_of_client(rule, i, 0) for i in clients}
-            missing = {self.tasks.request(i, self.current, rates[i], steps[i], rule.prox): i for i in clients}
+            rates = {}
+            if not has_default_rate(rule):  # otherwise the clients keep their own
+                rates = {i: rate_of_client(rule, i, 0) for i in clients}
+            missing = {self.tasks.request(i, self.current, rates.get(i), steps[i], rule.prox): i for i in clients}
             for request in missing:
                 request.group = "measure"
                 mailboxes.post(request)

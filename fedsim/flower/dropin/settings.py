@@ -24,6 +24,7 @@ from fedsim.core.checks import (
     without_omegaconf,
 )
 from fedsim.core.errors import ConfigError, error_text
+from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.simulation.checks.combination import Combination
 from fedsim.simulation.checks.compatibility import check
@@ -63,7 +64,8 @@ class DropInSettings:
         clients: how many nodes the run will have, including those that connect later; default: those at its start.
         steps_key: key in the configuration of ``train`` messages from which the client reads its local steps.
         epochs_key: the same for a client that reads its epochs. Each step that the strategy asks for is then an epoch.
-        lr_key: key from which the client reads its learning rate.
+        lr_key: key from which the client reads its learning rate. Only a rate that you have given is sent: ``lr`` of
+            the local rule, or the value of this key in ``train_config`` or ``on_fit_config_fn``.
         weighted_by_key: the metric in replies that is the weight of a client.
         arrayrecord_key: name of the model in messages to nodes.
         configrecord_key: name of the configuration in messages to nodes.
@@ -204,7 +206,7 @@ class DropInSettings:
         is the whole task.
 
         Raises:
-            ConfigError: if the rule and ``train_config`` give different numbers.
+            ConfigError: if the rule and ``train_config`` give different numbers, or neither gives a rate that is needed.
         """
         epochs = rule.epochs if self.epochs_key else 1
         changes: dict[str, Any] = {"batch_size": MAX_STEPS, "epochs": epochs}
@@ -220,7 +222,17 @@ class DropInSettings:
             changes["lr"] = lr = check_number(key, train_config[self.lr_key], minimum=0)
             if rule.lr != lr and not has_default_rate(rule):
                 raise ConfigError(f"{key}={lr}: local.lr={rule.lr} sets the same; give one of the two")
+        elif self.lr_key is not None and has_default_rate(rule):
+            self._reject_use_of_default_rate(rule)
         return rule.replace(**changes)
+
+    def _reject_use_of_default_rate(self, rule: LocalSGD) -> None:
+        """Raise a ConfigError if the server must know the client's rate. fedsim's default may not suit its model."""
+        remedy = f"give it as LocalSGD(lr=...), or as '{self.lr_key}' in train_config or on_fit_config_fn"
+        if not is_constant(rule.schedule):
+            raise ConfigError(f"lr_key={self.lr_key}: local.schedule needs the client's first learning rate; {remedy}")
+        if rule.uploads == "gradient":
+            raise ConfigError(f"lr_key={self.lr_key}: gradients are computed from the client's learning rate; {remedy}")
 
 
 def _checked_config(name: str, config: Any) -> Mapping[str, Any]:

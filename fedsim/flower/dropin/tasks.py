@@ -12,7 +12,9 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD, TensorSpec
 from fedsim.client.numbers import unplanned
+from fedsim.client.sgd import has_default_rate
 from fedsim.core.checks import check_int, check_number
+from fedsim.core.errors import ConfigError
 from fedsim.core.event_queue import NS, Phase
 from fedsim.core.records.costs import EXAMPLE_GRADIENTS
 from fedsim.federation import Clients, Task
@@ -59,6 +61,8 @@ class AppTasks(Lifecycle):
         """The request of each open task that has started, by task id."""
         self._failures = Failures()
         self._first_rates: dict[str, float] = {}
+        self._default_rates: dict[str, float | None] = {}
+        """By job, fedsim's default rate if the job's first task had no other; otherwise None."""
 
         run = self.sim  # which is weak here; only the garbage collector frees the class below
 
@@ -86,8 +90,8 @@ class AppTasks(Lifecycle):
                 self._open[task.id] = self.of_client[task.client] = self.dispatched[position] = unknown
         return ids
 
-    def request(self, client: int, start: Tensor, lr: float, steps: int | None, prox: float) -> Request:
-        """Return the ``train`` message for a client; ``steps`` is None to leave the work to the client."""
+    def request(self, client: int, start: Tensor, lr: float | None, steps: int | None, prox: float) -> Request:
+        """Return the ``train`` message for a client; ``lr`` and ``steps`` are None to leave them to the client."""
         sim, settings = self.sim, self.sim.settings
         values = {settings.work_key: steps, settings.lr_key: lr, PROX_KEY: prox or None}
         sent = {key: each for key, each in values.items() if key is not None and each is not None}
@@ -108,10 +112,9 @@ class AppTasks(Lifecycle):
             if given.message:
                 sim.settings.check(sim.strategy, needs="tensors")
             self._warn_of_unsent(given)
-            if (rate := self._changed(settings.lr_key)) is not None and given.lr == rule.lr:
-                given.lr = check_number(f"on_fit_config_fn: {settings.lr_key}", rate, minimum=0)
+            rate = self._rate_to_send(given, rule)
             steps = task.steps if task.id in chosen or self._is_work_given(rule) else None
-            request = self._requests[task.id] = self.request(task.client, given.start, given.lr, steps, rule.prox)
+            request = self._requests[task.id] = self.request(task.client, given.start, rate, steps, rule.prox)
             request.subject = given
             task.status, task.samples = Status.RUNNING, 0
             task.trains_at = task.uploads_at = task.arrives_at = NOT_YET
@@ -122,6 +125,34 @@ class AppTasks(Lifecycle):
         """Return the value of a key in this round if it is not that of the first round, which the local rule has."""
         value = None if key is None else self.configs[self.sim.round + 1].get(key)
         return None if key is None or value == self.configs[1].get(key) else value
+
+    def _rate_to_send(self, task: TaskInput, rule: LocalSGD) -> float | None:
+        """Return the learning rate of a task; None if the user has given none, or no key for it."""
+        key = self.sim.settings.lr_key
+        if key is None or not self._is_rate_given(task, rule, key):
+            return None
+        of_round = self._changed(key)
+        if of_round is not None and task.lr == rule.lr:
+            task.lr = check_number(f"on_fit_config_fn: {key}", of_round, minimum=0)
+        return task.lr
+
+    def _is_rate_given(self, task: TaskInput, rule: LocalSGD, key: str) -> bool:
+        """Return whether the rate of a task is the user's, or follows from it. Warn if only the key is named.
+
+        Raises:
+            ConfigError: if the strategy computes the rate from fedsim's default, or puts that in place of the user's.
+        """
+        if task.job not in self._default_rates:
+            self._default_rates[task.job] = task.lr if has_default_rate(rule) else None
+        default, name = self._default_rates[task.job], type(self.sim.strategy).__name__
+        if default is None:
+            return True
+        if task.lr != default or key in self.configs[1]:
+            raise ConfigError(f"lr_key={key}: {name} sets the rate itself; give its first value as LocalSGD(lr=...)")
+        if key not in self.configs[self.sim.round + 1]:
+            text = f"'{key}' is not sent: no rate is given; give it as LocalSGD(lr=...) or in train_config"
+            self.sim.announce(text, "local rate")
+        return False
 
     def _is_work_given(self, rule: LocalSGD) -> bool:
         """Return whether the user has said how much local work a task has. Warn if only the key is named."""

@@ -7,7 +7,8 @@ modules:
 
 - ``grid`` converts the server app's messages to tasks of simulated clients;
 - ``clients`` calls the client app for each task, and ``reads`` notes which keys it reads;
-- ``replacements`` lets Flower's own code wait in virtual time, and ``older`` runs subclasses of Flower's older ``Server``;
+- ``replacements`` lets Flower's own code wait in virtual time;
+- ``older`` runs subclasses of Flower's older ``Server``;
 - ``models`` records the models and metrics of the server app;
 - ``virtual_time`` shows virtual time to the app instead of real time.
 """

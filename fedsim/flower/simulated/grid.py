@@ -158,7 +158,7 @@ class VirtualGrid(Grid, Timeline):
     def pull_messages(
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> list[Message]:
-        """Return the replies that have arrived to these messages, or to any. As in Flower, the argument has two names."""
+        """Return the replies that have arrived to these messages, or to any. Flower has both names for the ids."""
         self._begin_call()
         if message_ids is None:
             message_ids = reply_to_message_ids

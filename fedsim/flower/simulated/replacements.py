@@ -1,8 +1,8 @@
 """Lets the code of Flower itself wait in virtual time while an app is simulated.
 
 The app's own modules get a virtual clock from :mod:`~fedsim.flower.simulated.virtual_time`. Flower's strategies and
-servers also wait: they sleep, poll, or start threads. Each such place is replaced here. A further one in another release
-would cause no error, only wrong times, so only the tested release is accepted.
+servers also wait: they sleep, poll, or start threads. Each such place is replaced here. A further one in another
+release would cause no error, only wrong times, so only the tested release is accepted.
 """
 
 from __future__ import annotations
