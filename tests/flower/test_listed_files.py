@@ -52,6 +52,7 @@ def sent(tmp_path, monkeypatch, capsys):
     Path("app").mkdir()
     for name in "a.py", "b.py", "secrets.yaml":
         Path("app", name).touch()
+    Path("app/pyproject.toml").write_text('[tool.flwr.app]\nfab-include = ["*.py", "*.yaml"]')
     Path(".gitignore").write_text("secrets.yaml\nlogin*.py\n")
     return run
 
@@ -87,6 +88,22 @@ def test_a_long_list_is_whole_and_links_stay_behind(sent):
     Path("link").symlink_to("app")
     bundled, printed = sent(f"{DEPLOY} --app link")
     assert bundled == printed == {path.name for path in Path("app").glob("*.py")}
+
+
+@pytest.mark.parametrize("app", ["app", "./app/", "link", "{}/app"])
+def test_a_folder_apart_sends_only_named_modules_and_their_imports(sent, app, tmp_path):
+    Path("app/pyproject.toml").unlink()
+    Path("link").symlink_to("app")
+    Path("app/sites").mkdir()
+    for name in "patients.json", "keys.yml", "login.toml", "notes.md", "sites/export.py", "sites/0.json":
+        Path("app", name).touch()
+    assert sent(f"{DEPLOY} --app {app.format(tmp_path)}") == (set(), set())
+    Path("app/apart_rule.py").write_text("from fedsim import LocalSGD\ndef unused():\n    import a\n")
+    bundled, printed = sent(
+        f"{DEPLOY}2 local._target_=apart_rule.LocalSGD --folder second --app {app.format(tmp_path)}"
+    )
+    del sys.modules["apart_rule"]
+    assert bundled == printed == {"apart_rule.py", "a.py"}
 
 
 @pytest.mark.parametrize(("flags", "place"), [("", f"{NAMED_CODE}/"), ("--app .", "")])

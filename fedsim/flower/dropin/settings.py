@@ -206,7 +206,7 @@ class DropInSettings:
         is the whole task.
 
         Raises:
-            ConfigError: if the rule and ``train_config`` give different numbers, or neither gives a rate that is needed.
+            ConfigError: if the rule and ``train_config`` give different numbers, or lack a rate that is needed.
         """
         epochs = rule.epochs if self.epochs_key else 1
         changes: dict[str, Any] = {"batch_size": MAX_STEPS, "epochs": epochs}

@@ -36,7 +36,6 @@ _MARKERS = (MARKER, OUTPUT_LIST, "multirun.yaml", "home/config.toml", "pyvenv.cf
 
 _PATTERNS = ("fab-include", "fab-exclude")
 _LICENCE = ("/LICENSE", "/LICENSE.md")
-_TEXTS = ("*.py", "*.toml", "*.md", "*.yaml", "*.yml", "*.json")
 
 
 def app_files(app: Path | None, run: DeploymentConfig) -> dict[str, bytes]:
@@ -134,9 +133,8 @@ def _chosen(
     app: Path, needed: Container[str], include: list[str], exclude: list[str], data: set[Path]
 ) -> dict[str, Path]:
     """Return the files of the user's folder that travel: the ``needed`` modules, and those of its patterns."""
-    # Any file in the folder in which the user works may have data or a key. A folder apart was filled for the nodes.
-    default = _LICENCE if Path.cwd().is_relative_to(app) else _LICENCE + _TEXTS
-    patterns = include or default, internals.APP_FILES, internals.NO_APP_FILES, exclude
+    # Any other file may have data or a key.
+    patterns = include or _LICENCE, internals.APP_FILES, internals.NO_APP_FILES, exclude
     try:
         wanted, possible, *unwanted = map(GitIgnoreSpec.from_lines, patterns)
     except ValueError as error:
