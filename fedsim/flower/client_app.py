@@ -44,6 +44,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.records.special_cases import NOT_STRICT
 from fedsim.core.vectors import all_finite
 from fedsim.devices.step_terms import STEP_TIMES
+from fedsim.flower.bundles import bundle_mod
 from fedsim.flower.checks.node_code import first_hashes
 from fedsim.flower.checks.node_version import check_server_version
 from fedsim.flower.checks.site_checks import FINDINGS, findings_record, may_quote_data, may_share, without_values
@@ -77,7 +78,7 @@ from fedsim.simulation.state.waiting import has_mirrored_vector, is_mirrored
 from fedsim.simulation.tasks.starting import untrained_payload
 from fedsim.training import TaskInput
 
-app = ClientApp()
+app = ClientApp(mods=[bundle_mod])
 """The object that a supernode calls for each message."""
 
 

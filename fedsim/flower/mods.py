@@ -10,6 +10,7 @@ from flwr.clientapp import ClientApp, mod
 from typing_extensions import override
 
 from fedsim.flower import client_app, internals
+from fedsim.flower.bundles import bundle_mod
 
 _Mod = Callable[[Message, Context, Callable[[Message, Context], Message]], Message]
 
@@ -39,7 +40,7 @@ class _FailedTaskError(Exception):
 class _ModifiedApp(ClientApp):
     def __init__(self, mods: Sequence[_Mod]) -> None:
         super().__init__()
-        self._handle: Callable[[Message, Context], Message] = older.make_ffn(_reply_or_raise, list(mods))
+        self._handle: Callable[[Message, Context], Message] = older.make_ffn(_reply_or_raise, [bundle_mod, *mods])
         self._refusals = [
             f"the mod {getattr(known, '__name__', known)} cannot work: {reason}"
             for known, reason in _REASONS.items()
