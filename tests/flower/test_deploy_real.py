@@ -15,7 +15,7 @@ import psutil
 import pytest
 from support.deployed import difference
 from support.grids import TestGrid, Ticks, deployed
-from support.machines import Machines
+from support.machines import Machines, listening
 from support.relay import Relay
 
 import fedsim
@@ -71,6 +71,8 @@ def test_a_run_survives_lost_answers_a_killed_node_and_restarts_of_server_app_an
 
         # Round 2 is on its way when the server app is killed. Node 0 trains this task for the dead run.
         machines.until(lambda: len(first.tasks) == len(second.tasks) == 2)
+        assert listening(superlink) == [("127.0.0.1", machines.port)]  # also with a server app and a task's process
+        assert len(listening(nodes[0])) == 1
         children = psutil.Process(superlink.popen.pid).children(recursive=True)
         (app,) = (each for each in children if "flwr-serverapp" in " ".join(each.cmdline()[:2]))
         app.kill()

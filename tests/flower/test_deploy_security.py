@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 from support import TESTS
+from support.flower_routes import routes_of
+from support.machines import listening
 
 from fedsim.flower.launch.certificates import issue_node_key
 from fedsim.flower.launch.commands import write_deployment
@@ -101,13 +103,12 @@ def stranger(request: pytest.FixtureRequest) -> tuple[list[str], int, str]:
 
 
 def test_a_superlink_answers_strangers_nothing(deployment: LocalDeployment, stranger: tuple) -> None:
-    from flwr.supercore.protobuf.translation import PROTOBUF_REQUEST_TYPES
-
-    paths = [path for _, path in PROTOBUF_REQUEST_TYPES]
-    assert "/v1/control/start-run" in paths
-    found = statuses(*stranger, port_of(deployment.superlink), [request(path) for path in paths])
+    routes = [(method, path) for method, path in routes_of("superlink") if path != "/health"]
+    assert ("POST", "/v1/control/start-run") in routes
+    requests = [request(path, method=method) for method, path in routes]
+    found = statuses(*stranger, port_of(deployment.superlink), requests)
     # Nodes prove who they are: without a proof there is no answer either.
-    assert found == [401 if path.startswith("/v1/fleet/") else 403 for path in paths]
+    assert found == [401 if path.startswith("/v1/fleet/") else 403 for _, path in routes]
 
 
 def test_no_trick_leads_to_the_control_interface(deployment: LocalDeployment, stranger: tuple) -> None:
@@ -139,7 +140,9 @@ def test_no_trick_leads_to_the_control_interface(deployment: LocalDeployment, st
     assert statuses(*stranger, port, [request("/health", method="GET")]) == [200]
 
 
-def test_a_supernode_answers_other_users_nothing(deployment: LocalDeployment) -> None:
+@pytest.fixture
+def node(deployment: LocalDeployment) -> Process:
+    """The supernode, when it has opened its port."""
     (node,) = deployment.supernodes
     end = time.monotonic() + 120
     while True:
@@ -148,9 +151,17 @@ def test_a_supernode_answers_other_users_nothing(deployment: LocalDeployment) ->
             break
         assert time.monotonic() < end, node.log.read_text()
         time.sleep(0.1)
-    paths = ["acquire-task", "pull-task-input", "pull-messages", "push-messages", "push-object", "push-task-output"]
-    requests = [request(f"/v1/runtime/{path}") for path in paths]
-    assert statuses([], OTHER_USER, "127.0.0.1", port_of(node), requests, "ask-plain") == [403] * len(paths)
+    return node
+
+
+def test_a_supernode_answers_other_users_nothing(node: Process) -> None:
+    requests = [request(path, method=method) for method, path in routes_of("supernode") if path != "/health"]
+    assert set(statuses([], OTHER_USER, "127.0.0.1", port_of(node), requests, "ask-plain")) == {403}
+
+
+def test_the_programs_open_no_other_socket(deployment: LocalDeployment, node: Process) -> None:
+    assert listening(deployment.superlink) == [("0.0.0.0", int(port_of(deployment.superlink)))]
+    assert listening(node) == [("127.0.0.1", int(port_of(node)))]
 
 
 def test_only_registered_keys_join(deployment: LocalDeployment, elsewhere: list[str], tmp_path: Path) -> None:

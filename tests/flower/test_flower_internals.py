@@ -175,13 +175,13 @@ def test_a_supernode_uploads_small_pieces_and_waits_for_them(undone, monkeypatch
     assert 2 * piece * 8 / seconds < 0.1e6  # the slowest link in the documentation (bit/s)
 
 
-WITHOUT_GRPC = """
+WITHOUT_MODULES = """
 import re, sys
 from fedsim.cli.main import main
 
 class Gone:
     def find_spec(self, name, path=None, target=None):
-        if re.match(r"flwr\\..*grpc", name):
+        if re.match(r"flwr\\.supercore", name):
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 sys.meta_path.insert(0, Gone())
@@ -190,9 +190,9 @@ print(*[main(words.split()) for words in sys.argv[1:]])
 """
 
 
-def test_without_the_grpc_modules_of_flower_the_simulator_works_and_no_server_starts(tmp_path: Path) -> None:
+def test_without_some_modules_of_flower_the_simulator_works_and_no_server_starts(tmp_path: Path) -> None:
     servers = ["superlink --insecure --host 127.0.0.1", "supernode --insecure --host 127.0.0.1", "deploy --local 1"]
-    words = [sys.executable, "-c", WITHOUT_GRPC, "run problem=quadratic rounds=1", "list strategy", *servers]
+    words = [sys.executable, "-c", WITHOUT_MODULES, "run problem=quadratic rounds=1", "list strategy", *servers]
     done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=300)
     assert done.stdout.splitlines()[-1] == "0 0 1 1 1"
     for line in done.stderr.splitlines()[-3:]:

@@ -35,9 +35,10 @@ from flwr.supercore.task_identity import TaskIdentity
 from flwr.superlink.config_loader import get_federation_manager, get_objectstore_linkstate_factories
 from flwr.superlink.servicer.fleet import fleet_handlers
 from flwr.superlink.servicer.runtime import runtime_handlers
+from support.flower_routes import routes_of
 
 from fedsim.flower import guard, internals
-from fedsim.flower.guard import SUPERLINK_PATHS, Guard, ReplyFilter, is_same_user
+from fedsim.flower.guard import SUPERLINK_PATHS, SUPERNODE_PATHS, Guard, ReplyFilter, is_same_user
 from fedsim.flower.launch.local import free_ports
 from fedsim.flower.messages import DeploymentConfig
 from fedsim.flower.programs import reply_filter
@@ -178,7 +179,7 @@ def test_a_connection_is_checked_once_and_another_user_with_its_ports_is_rejecte
 
 
 def asked(
-    path: str, kind: str = "http", headers: tuple = (), body: tuple[bytes, ...] = (b"",), maximum: int = 100
+    path: str, kind: str = "http", headers: tuple = (), body: tuple[bytes, ...] = (b"",), public: str = SUPERLINK_PATHS
 ) -> str:
     """What becomes of a stranger's request: ``passed``, or the status it is refused with."""
     sent: list[dict] = []
@@ -198,13 +199,29 @@ def asked(
         sent.append(message)
 
     scope = {"type": kind, "path": path, "headers": headers, "client": ("10.1.2.3", 5), "server": ("10.1.2.4", 8000)}
-    asyncio.run(Guard(app, SUPERLINK_PATHS, maximum)(scope, receive, send))
+    asyncio.run(Guard(app, public, 100)(scope, receive, send))
     return str(sent[0].get("status", sent[0].get("type", "")))
 
 
-@pytest.mark.parametrize("path", ["/health", "/v1/fleet/pull-messages", "/v1/fleet/push-object"])
-def test_nodes_reach_what_is_theirs(path: str) -> None:
-    assert asked(path) == "passed"
+OF_NODES = (
+    "register-node", "activate-node", "deactivate-node", "unregister-node", "send-node-heartbeat", "get-run", "get-fab",
+    "pull-messages", "pull-object", "confirm-message-received", "push-messages", "push-object",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("program", "public", "expected"),
+    [
+        ("superlink", SUPERLINK_PATHS, {"/health", *(f"/v1/fleet/{name}" for name in OF_NODES)}),
+        ("supernode", SUPERNODE_PATHS, {"/health"}),
+    ],
+    ids=["superlink", "supernode"],
+)
+def test_of_all_routes_of_flower_strangers_reach_only_those_for_nodes(program: str, public: str, expected: set) -> None:
+    answers = {path: asked(path, public=public) for _, path in routes_of(program)}
+    assert {path for path, answer in answers.items() if answer != "403"} == expected
+    assert {answers[path] for path in expected} == {"passed"}
+    assert {"/docs", "/v1/runtime/acquire-task"} < answers.keys()
 
 
 @pytest.mark.parametrize(

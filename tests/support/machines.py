@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 from cryptography.hazmat.primitives.serialization import load_ssh_private_key
 from flwr.common.constant import HEARTBEAT_MIN_INTERVAL
 from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
@@ -72,6 +73,15 @@ class Machines:
         ) as link:
             beat = SendNodeHeartbeatRequest(node=Node(node_id=node_id), heartbeat_interval=HEARTBEAT_MIN_INTERVAL)
             assert link.SendNodeHeartbeat(beat).success
+
+
+def listening(program: Process) -> list:
+    """The addresses of the TCP, UDP and Unix sockets at which a program and its descendants can be reached."""
+    parent = psutil.Process(program.popen.pid)
+    sockets = [
+        each for process in (parent, *parent.children(recursive=True)) for each in process.net_connections("all")
+    ]
+    return [each.laddr for each in sockets if each.laddr and each.status in (psutil.CONN_LISTEN, psutil.CONN_NONE)]
 
 
 def hiding(folder: Path) -> list[str]:
