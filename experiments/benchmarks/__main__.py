@@ -269,7 +269,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--flwr-python", metavar="PATH", help="Python of an environment with flwr[simulation] and torch"
     )
     parser.add_argument("--pfl-python", metavar="PATH", help="Python of an environment with pfl and torch")
-    parser.add_argument("--baseline", type=Path, metavar="DIR", help="for deployed: a folder with fedsim 0.13.0")
+    parser.add_argument("--baseline", type=Path, metavar="DIR", help="for deployed: a folder with fedsim 0.14.0")
     given = parser.parse_args(arguments)
     if given.baseline is not None and not (given.baseline / "fedsim/conf").is_dir():
         parser.error(f"--baseline {given.baseline}: must have an installed fedsim, as from pip install --target")

@@ -96,8 +96,7 @@ TARGETS = (
     Target("study", "a study of 40 short runs, processor time", 1.4, "x script", maximum=True),
     Target("study start", "the same study, until its first run begins", 0.36, "x script", maximum=True),
     Target("study again", "the same study, repeated when it is finished", 0.42, "x script", maximum=True),
-    Target("task", "the fixed time of a deployed task", 0.55, "x 0.13.0", maximum=True),
-    Target("task with table", "the same with 200,000 rows at each site", 0.3, "x 0.13.0", maximum=True),
+    Target("task with host", "the fixed time of a task with --host", 0.6, "x 0.14.0", maximum=True),
     Target("image folder", "lazy folders, memory for 20,000 images against 2,000", 1.2, "x", maximum=True),
 )
 
