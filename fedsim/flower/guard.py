@@ -24,16 +24,18 @@ import os
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from functools import cache
+from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, NoReturn
 
 from fedsim.core.checks import check_int
 from fedsim.core.errors import ConfigError
+from fedsim.core.process.memory import share_one_heap
 from fedsim.flower import internals
 from fedsim.flower.programs import node_clock
 from fedsim.flower.programs.expiry import watch_certificate
+from fedsim.flower.programs.freed_answers import free_answers_at_once
 from fedsim.flower.programs.lost_answers import (
     RepeatedAnswers,
     retrying_lost_connections,
@@ -71,6 +73,9 @@ REQUEST_BYTES = 2**16
 UPLOAD_CHUNK_BYTES = 2**19
 """The size of the pieces in which a node uploads arrays, two at a time. A superlink drops a reply after 180 s without a
 complete piece, so Flower's 5 MiB need 0.47 Mbit/s. Smaller pieces than these would slow down fast links."""
+
+FIRST_PULL_PAUSE = 0.05
+"""Seconds until a node requests a piece of its task again that the server is still uploading. Flower waits 1 s."""
 
 STATE_VARIABLE = "FEDSIM_NODE_STATE"
 """The environment variable with the folder in which a node keeps the state of its client."""
@@ -126,6 +131,8 @@ def supernode(arguments: Iterable[str]) -> NoReturn:
     internals.wrap_here("node_signs", waiting_for_uploads)
     os.environ.setdefault(STATE_VARIABLE, str(_home() / "fedsim"))  # the process of the tasks inherits it
     os.environ.setdefault(internals.CHUNK_VARIABLE, str(UPLOAD_CHUNK_BYTES))
+    internals.wrap_here("node_pulls_objects", lambda pull: partial(pull, initial_backoff=FIRST_PULL_PAUSE))
+    free_answers_at_once()
     TaskRunner().install()
     node_clock.follow_superlink()
     internals.wrap_here("node_signs", waiting_to_join)
@@ -150,6 +157,7 @@ def _prepared(program: str, arguments: Iterable[str]) -> Any:
     parser.add_argument("--host", nargs="?")  # the program's own processes connect to this address
     os.environ.update(without_proxy(parser.parse_known_args(sys.argv[1:])[0].host or "localhost"))
     os.environ["FORWARDED_ALLOW_IPS"] = ""  # otherwise a request could claim another sender in its header
+    share_one_heap()  # each of the program's many threads would keep the memory of the largest pieces that it has had
     return metadata.distribution("flwr").entry_points[program].load()
 
 

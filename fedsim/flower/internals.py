@@ -36,6 +36,8 @@ NAMES = {
     "ErrorCode": "flwr.common.constant:ErrorCode",
     "RunNotRunning": "flwr.supercore.run:RunNotRunningException",
     "ARRAY_CHUNK_BYTES": "flwr.common.constant:FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE",
+    "SUPERLINK_ID": "flwr.common.constant:SUPERLINK_NODE_ID",
+    "RepliesResponse": "flwr.proto.runtime_pb2:PullAppMessagesResponse",
     "flwr_clientapp": "flwr.supernode.cli.flwr_clientapp:flwr_clientapp",
     "exit_handlers": "flwr.supercore.exit.exit_handler:trigger_exit_handlers",
     "node_stores": "flwr.supernode.start_client_internal:_insert_message",
@@ -54,6 +56,8 @@ NAMES = {
     "clock_of_node": "flwr.supernode.start_client_internal:time",
     "processes_of_node": "flwr.supernode.start_client_internal:subprocess",
     "node_receives": "flwr.supernode.start_client_internal:_pull_and_store_message",
+    "node_pulls_objects": "flwr.supernode.start_client_internal:pull_objects",
+    "sends_request": "flwr.supercore.protobuf.client:ProtobufClient._send",
     "exit_of_task": "flwr.supernode.runtime.run_clientapp:flwr_exit",
     "clock_of_flower": "flwr.supercore.date:datetime",
     "node_signs": "flwr.supernode.node_auth_http_interceptor:NodeAuthHttpInterceptor.intercept",
@@ -75,7 +79,7 @@ REPLY_HANDLERS = (
 )  # fmt: skip
 """The functions of a superlink that fedsim replaces, to filter replies, repeat lost answers and time transfers."""
 
-USED_WHILE_SERVING = ("get_node_info", "delete_node", "get_run", "cancel_messages")
+USED_WHILE_SERVING = ("SUPERLINK_ID", "RepliesResponse", "get_node_info", "delete_node", "get_run", "cancel_messages")
 """The names that these replacements need later. A superlink checks them at its start."""
 
 CHUNK_VARIABLE = "FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE"

@@ -18,6 +18,7 @@ from typing import Any, TextIO
 
 from fedsim.flower import internals
 from fedsim.flower.programs import node_clock
+from fedsim.flower.programs.freed_answers import free_answers_at_once
 from fedsim.flower.programs.task_runner import EXIT_SECONDS
 
 
@@ -28,6 +29,7 @@ def main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # the user's code must not wait for input
     internals.skip_node_programs()
     internals.wrap_here("exit_of_task", lambda _: _end_task)
+    free_answers_at_once()
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)}
     while line := lines.get():
         token, offset = line.split()

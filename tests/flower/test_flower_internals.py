@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import ast
+import gc
 import os
 import re
 import runpy
 import subprocess
 import sys
+import threading
 import tomllib
+import weakref
 from collections.abc import Iterator
 from functools import partial
 from importlib import import_module, metadata
@@ -18,8 +21,10 @@ from unittest import mock
 import httpx
 import pytest
 import uvicorn
+from flwr.proto.message_pb2 import PullObjectRequest, PullObjectResponse
 from flwr.supercore.constant import OBJECT_PUSH_SESSION_TTL_SECONDS
 from flwr.supercore.primitives.asymmetric import generate_key_pairs
+from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 from packaging.requirements import Requirement
 from support import TESTS
@@ -88,6 +93,8 @@ def undone(tmp_path: Path) -> Iterator[None]:
         mock.patch.object(uvicorn.Config, "__init__", uvicorn.Config.__init__),
         mock.patch.object(uvicorn.Server, "run", side_effect=AssertionError("a server was started")),
         internals.replaced("node_signs", internals.node_signs),
+        internals.replaced("sends_request", internals.sends_request),
+        mock.patch.object(guard, "share_one_heap"),
         mock.patch.object(sys, "argv", ["fedsim"]),
         mock.patch.dict(os.environ, FLWR_HOME=str(tmp_path)),
     ):
@@ -162,11 +169,45 @@ def test_a_nightly_build_is_recognised_also_on_top_of_a_release(beside: dict, mo
     assert run.manifest["versions"]["flwr"] == "1.99.0.dev1"
 
 
-def test_a_supernode_uploads_small_pieces_and_waits_for_them(undone, monkeypatch) -> None:
+@pytest.fixture
+def in_supernode(undone, monkeypatch) -> None:
+    """This process has the changes of ``fedsim supernode``, whose program has failed."""
     monkeypatch.setattr("flwr.supernode.cli.flower_supernode", lambda: None)
     monkeypatch.setattr(os, "_exit", sys.exit)
     with pytest.raises(SystemExit, match="1"):
         guard.supernode([])
+
+
+def test_a_supernode_soon_requests_a_missing_piece_again(in_supernode, monkeypatch) -> None:
+    pauses = []
+    stop = mock.Mock(is_set=lambda: False, wait=pauses.append)
+    module = "flwr.supercore.inflatable.inflatable_utils"
+    monkeypatch.setattr(f"{module}.threading", mock.Mock(Lock=threading.Lock, Event=lambda: stop))
+    pull = mock.Mock(side_effect=[import_module(module).ObjectUnavailableError("a"), b"piece"])
+    assert internals.node_pulls_objects(["a"], pull_object_fn=pull) == {"a": b"piece"}
+    assert pauses == [pytest.approx(0.05, rel=0.2)]
+
+
+def test_a_supernode_frees_an_answer_without_the_garbage_collector(in_supernode) -> None:
+    answers = []
+
+    def superlink(request: httpx.Request) -> httpx.Response:
+        content = PullObjectResponse(object_content=b"x").SerializeToString()
+        answer = httpx.Response(200, stream=httpx.ByteStream(content))
+        answers.append(weakref.ref(answer))
+        return answer
+
+    gc.disable()
+    try:
+        with mock.patch.object(httpx.HTTPTransport, "handle_request", staticmethod(superlink)):
+            client = FleetHttpClient.from_server_address("127.0.0.1:1", True, None, interceptors=[])
+            assert client.PullObject(PullObjectRequest()).object_content == b"x"
+        assert [each() for each in answers] == [None]
+    finally:
+        gc.enable()
+
+
+def test_a_supernode_uploads_small_pieces_and_waits_for_them(in_supernode) -> None:
     piece = runpy.run_path(sys.modules["flwr.common.constant"].__file__)[internals.CHUNK_VARIABLE]  # as in a task
     context = mock.Mock(request=httpx.Request("POST", "http://127.0.0.1/v1/fleet/push-object"))
     context.request.extensions["timeout"] = httpx.Timeout(30).as_dict()

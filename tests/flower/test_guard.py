@@ -266,11 +266,16 @@ class Link:
         self.nodes = [self.state.create_node(NOOP_FLWR_AID, "", key, 0) for key in (b"0", b"1")]
         for node in self.nodes:
             self.state.activate_node(node, 30.0)
+        self.max_bytes = max_bytes
+        self.restart()
+        TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = self.run, 1, self.task.task_id
+
+    def restart(self) -> None:
+        """Start a superlink with this state, as from its database."""
         self.fleet = SimpleNamespace(**vars(fleet_handlers))
         RepeatedAnswers().install(self.fleet)
         self.runtime = SimpleNamespace(pull_messages=runtime_handlers.pull_messages)
-        ReplyFilter(max_bytes).install(self.fleet, self.runtime)  # type: ignore[arg-type]
-        TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = self.run, 1, self.task.task_id
+        ReplyFilter(self.max_bytes).install(self.fleet, self.runtime)  # type: ignore[arg-type]
 
     def send(self, node: int) -> Message:
         """The server sends a task."""
@@ -384,6 +389,25 @@ def test_an_incomplete_reply_is_deleted_when_its_task_expires_and_no_late_one_is
         list(link.answer(link.nodes[1], reply_to(late, link.nodes[1])))
     assert link.pulled(begun, late) == []
     assert len(link.state.object_store) == 0
+
+
+def test_after_a_restart_of_the_superlink_a_node_replies_to_its_one_task_and_stored_replies_arrive() -> None:
+    link = Link(10_000)
+    node, other = link.nodes
+    old, running, answered = link.ask(node), link.ask(node), link.ask(other)
+    list(link.answer(other, reply_to(answered, other)))
+    link.restart()
+    list(link.answer(node, reply_to(running, node)))
+    with pytest.raises(HTTPException, match="403"):
+        list(link.answer(node, reply_to(old, node)))
+    assert set(link.pulled(old, running, answered)) == {running.metadata.message_id, answered.metadata.message_id}
+
+
+def test_a_poll_for_running_tasks_does_not_read_the_database(monkeypatch) -> None:
+    link = Link(10_000)
+    tasks = [link.ask(node) for node in link.nodes]
+    monkeypatch.setattr(link.state, "get_messages", None)
+    assert link.pulled(*tasks) == []
 
 
 def test_flower_hands_out_a_task_until_its_node_has_it() -> None:

@@ -12,6 +12,8 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
+from fedsim.flower import internals
+
 logger = logging.getLogger("flwr")
 
 
@@ -36,7 +38,6 @@ class Upload:
 class DeliveredTask:
     """A message that a node has pulled, and whose reply the server has not pulled."""
 
-    sender: int
     node: int
     run_id: int
     expires: float
@@ -69,6 +70,8 @@ class ReplyFilter:
         """The tasks by the ids of their messages."""
         self._of_session: dict[str, Upload] = {}
         """Their replies by the ids of their sessions. Only the sending node gets such an id."""
+        self._known_nodes: set[int] = set()
+        """The nodes that have pulled a message or begun a reply since the start of this superlink."""
         self._lock = threading.Lock()
 
     def install(self, fleet: ModuleType, runtime: ModuleType) -> None:
@@ -81,9 +84,10 @@ class ReplyFilter:
     def deliver_task(self, original: Callable[..., Any], request: Any, state: Any, store: Any) -> Any:
         """Return the next message for a node, and allow the node to reply to it."""
         response = original(request=request, state=state, store=store)
+        self._known_nodes.add(request.node.node_id)
         for message in response.messages_list:
             head = message.metadata
-            task = DeliveredTask(head.src_node_id, head.dst_node_id, head.run_id, head.created_at + head.ttl)
+            task = DeliveredTask(head.dst_node_id, head.run_id, head.created_at + head.ttl)
             with self._lock:
                 self._tasks.setdefault(head.message_id, task)
         return response
@@ -92,12 +96,16 @@ class ReplyFilter:
         """Accept or reject the beginning of a node's reply, which lists the objects of the reply."""
         (message,) = request.messages_list
         head, node = message.metadata, request.node.node_id
+        if not head.reply_to_message_id or head.dst_node_id != internals.SUPERLINK_ID:
+            raise _http_error(403, "a node can only send replies, and only to the server")
         with self._lock:  # so that the server does not see the reply before its upload is recorded
+            if node not in self._known_nodes:  # it has got its task before a restart of the superlink
+                self._known_nodes.add(node)
+                earlier = DeliveredTask(node, head.run_id, head.created_at + head.ttl)
+                self._tasks.setdefault(head.reply_to_message_id, earlier)
             task = self._tasks.get(head.reply_to_message_id)
             if task is None or (task.node, task.run_id) != (node, head.run_id) or time.time() > task.expires:
                 raise _http_error(403, "a node can only reply to its own tasks, within their time to live")
-            if head.dst_node_id != task.sender:
-                raise _http_error(403, "a node can only reply to the server")
             if task.upload is None:
                 max_bytes = self.max_bytes and max(self.max_bytes, self._needed_by(head.run_id, state))
                 self._check_size(request.ByteSize(), max_bytes, node, state)
@@ -152,17 +160,21 @@ class ReplyFilter:
         with self._lock:
             self._drop_expired(state)
             requested = request.reply_to_message_ids.vals
-            for message_id in [each for each in requested if self._is_arriving(each)]:
+            open_ids = [each for each in requested if self._is_open(each)]
+            if open_ids and len(open_ids) == len(requested):  # most polls; this spares them the database
+                return internals.RepliesResponse()
+            for message_id in open_ids:
                 requested.remove(message_id)
             response = original(request, state, task)
             for message in response.messages_list:
-                if not self._is_arriving(message.metadata.reply_to_message_id):
+                if not self._is_open(message.metadata.reply_to_message_id):
                     self._forget(message.metadata.reply_to_message_id)
             return response
 
-    def _is_arriving(self, message_id: str) -> bool:
+    def _is_open(self, message_id: str) -> bool:
+        """Return whether a message has been delivered, and has no complete reply yet."""
         task = self._tasks.get(message_id)
-        return task is not None and task.upload is not None and bool(task.upload.missing)
+        return task is not None and (task.upload is None or bool(task.upload.missing))
 
     def _drop_expired(self, state: Any) -> None:
         """Forget the tasks whose time to live is over. Flower would keep their incomplete replies for twelve hours."""
