@@ -1,4 +1,4 @@
-# Shows whether `as_strategy` and simulated apps work with a Flower beyond the bound in pyproject.toml.
+# Shows whether `as_strategy` and simulated apps would work with a Flower beyond the bound in pyproject.toml.
 name: Newest Flower
 
 on:
@@ -24,8 +24,12 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: make setup
       - run: .venv/bin/python -m pip install --upgrade flwr
-      # Deployments refuse a newer Flower, so their tests are left out.
+      # Simulated apps refuse an untested release, so this checkout declares the installed one as supported.
+      - run: |
+          release=$(.venv/bin/python -c "import flwr; print(flwr.__version__)")
+          sed -i "s/^SUPPORTED = .*/SUPPORTED = \"==$release\"/" fedsim/flower/internals.py
+      # Deployments also need a review of the release's routes and ports, so their tests are left out.
       - run: >-
           .venv/bin/python -m pytest -n 2 --dist loadgroup
           tests/flower/test_dropin*.py tests/flower/test_virtual_*.py tests/flower/test_app_folder.py
-          tests/flower/test_flower_{older,records,reproducible,same}.py
+          tests/flower/test_flower_{examples,older,records,releases,reproducible,same}.py

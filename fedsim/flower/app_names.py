@@ -8,7 +8,6 @@ APP_NAMES = {
     "Run": "flwr.supercore.run:Run",
     "APP_FILES": "flwr.common.constant:FAB_INCLUDE_PATTERNS",
     "NO_APP_FILES": "flwr.common.constant:FAB_EXCLUDE_PATTERNS",
-    "now": "flwr.supercore.date:now",
     "recorddict_compat": "flwr.compat.common.recorddict_compat",
     "fit_clients": "flwr.server.server:fit_clients",
     "evaluate_clients": "flwr.server.server:evaluate_clients",

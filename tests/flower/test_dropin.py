@@ -114,7 +114,6 @@ def test_a_robust_rule_equals_flowers() -> None:
 def test_start_has_flowers_arguments_and_can_be_called_again() -> None:
     ours, theirs = (inspect.signature(each.start).parameters for each in (as_strategy(FedAvg()), flowers.FedAvg()))
     expected = {name: each.default for name, each in theirs.items()} | {"initial_arrays": None}  # from a NumPyClient
-    expected.setdefault("should_stop", None)  # Flower has it from 1.43
     assert [(name, each.default) for name, each in ours.items()] == list(expected.items())
     strategy = as_strategy(FedAvg(server=fedsim.Adam()))
     assert_same(AppGrid(descending()).start(strategy), AppGrid(descending()).start(strategy, timeout=None))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-
 import pytest
 from flwr.app import MetricRecord
 from flwr.serverapp import strategy as flowers
@@ -59,9 +57,8 @@ def test_fedavg_stops_like_a_shorter_run_of_flowers(last: int, share: float) -> 
     assert numbers(result) == stop.seen[-1]
     assert len(grid.pushed) == theirs(rounds)[1]  # no node has begun another round
     assert (run.summary["round"], run.summary["stopped"]) == (rounds, "should_stop" if last < 4 else "rounds")
-    if "should_stop" in inspect.signature(flowers.FedAvg.start).parameters:
-        theirs(4, should_stop=(of_flower := StopAt(last)))
-        assert stop.seen == [pytest.approx(each) for each in of_flower.seen]
+    theirs(4, should_stop=(of_flower := StopAt(last)))
+    assert stop.seen == [pytest.approx(each) for each in of_flower.seen]
 
 
 METHODS = {

@@ -1,4 +1,4 @@
-"""What depends on the release of Flower: how its strategies wait, and what happens with a release that is not tested."""
+"""What depends on the release of Flower: how its strategies wait, and what happens with an untested release."""
 
 from __future__ import annotations
 
