@@ -125,6 +125,7 @@ def test_the_progress_says_for_which_sites_the_run_waits(tmp_path, monkeypatch, 
         monkeypatch.setattr(progress, name, 0.0)
     monkeypatch.setattr(server_app, "deploy", partial(server_app.deploy, read_clock=grid.clock, sleep=grid.clock.sleep))
     monkeypatch.setattr(server_app.logger, "handlers", list(server_app.logger.handlers))
+    monkeypatch.setattr(server_app, "LeanGrid", lambda grid: grid)
     server_app.main(grid, Context(1, 0, {}, RecordDict(), grid.run_config))
     printed = capsys.readouterr().err
     for line in [
