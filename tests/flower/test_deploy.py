@@ -190,7 +190,8 @@ def test_the_app_to_copy_is_an_app_and_is_taken_as_it_is(capsys: pytest.CaptureF
     assert build_fab_from_disk(app)
     commands = printed(capsys, "clients=2", "--app", str(app))
     copy = Path(next(each for each in of("flwr", commands) if each[0] == "run")[1])
-    assert build_fab_from_disk(copy) == build_fab_from_disk(app)
+    assert load_and_validate(copy / "pyproject.toml") == load_and_validate(app / "pyproject.toml")
+    assert {each.name for each in copy.iterdir()} == {"pyproject.toml", "client_app.py", "server_app.py"}
     overrides = parse_config_args([str(folder / "deployment/run.toml")])
     assert DeploymentConfig.parse(get_fused_config_from_dir(app, overrides)).loader == ""
     printed(capsys, "clients=2", "--app", str(app), "--loader", "mine:load", "--folder", "other")

@@ -71,12 +71,12 @@ def test_an_app_has_the_code_and_no_runs_data_keys_or_copies(app: str, capsys: p
     assert sent(capsys, *words, "--tls") == sent(capsys, *words) == set(CODE)
 
 
-def test_other_files_travel_if_declared_or_in_a_folder_apart(capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_files_travel_only_if_declared(capsys: pytest.CaptureFixture[str]) -> None:
     patterns = '[tool.flwr.app]\nfab-include = ["*.py", "words.json"]\nfab-exclude = ["b.py"]'
     write({"pyproject.toml": APP_PROJECT.replace("[tool.flwr.app]", patterns), "apart/names.json": ""})
     write(dict.fromkeys(["a.py", "b.py", "words.json"], ""))
     assert sent(capsys, *DATA, "--app", ".") == {"a.py", "words.json"}
-    assert sent(capsys, *DATA, "--app", "apart") == {"names.json"}
+    assert sent(capsys, *DATA, "--app", "apart") == set()
 
 
 def test_the_current_folder_sends_only_named_modules_and_their_imports(capsys, caplog) -> None:
