@@ -102,7 +102,8 @@ def superlink(arguments: Iterable[str]) -> int:
         if not text.isdecimal():
             raise ConfigError(f"--largest-reply={text}: must be a whole number >= 1")
         largest_reply = check_int("--largest-reply", int(text), minimum=1)
-    program = _prepared("flower-superlink", flower_arguments)
+    _prepare("flower-superlink", flower_arguments)
+    program = _load("flower-superlink")
     internals.require(*internals.USED_WHILE_SERVING)
     replies, chunk_bytes = ReplyFilter(largest_reply and with_headers(largest_reply)), internals.ARRAY_CHUNK_BYTES
 
@@ -125,7 +126,8 @@ def superlink(arguments: Iterable[str]) -> int:
 
 def supernode(arguments: Iterable[str]) -> NoReturn:
     """Run ``flower-supernode`` with these arguments and access control. This ends the process."""
-    program = _prepared("flower-supernode", arguments)
+    _prepare("flower-supernode", arguments)
+    program = _load("flower-supernode")
     _install_guard("supernode_app", SUPERNODE_PATHS)
     internals.wrap_here("retries_of_node", retrying_lost_connections)
     internals.wrap_here("node_signs", waiting_for_uploads)
@@ -149,14 +151,18 @@ def _home() -> Path:
     return Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser().absolute()
 
 
-def _prepared(program: str, arguments: Iterable[str]) -> Any:
-    """Return the function of a program of Flower. Set its arguments, and an environment without ways past the guard."""
+def _prepare(program: str, arguments: Iterable[str]) -> None:
+    """Set the arguments and the environment for a program of Flower, so that no request bypasses the guard."""
     internals.require_supported()
     sys.argv = [program, *arguments]
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--host", nargs="?")  # the program's own processes connect to this address
     os.environ.update(without_proxy(parser.parse_known_args(sys.argv[1:])[0].host or "localhost"))
     os.environ["FORWARDED_ALLOW_IPS"] = ""  # otherwise a request could claim another sender in its header
+
+
+def _load(program: str) -> Any:
+    """Return the function that runs a program of Flower."""
     share_one_heap()  # each of the program's many threads would keep the memory of the largest pieces that it has had
     return metadata.distribution("flwr").entry_points[program].load()
 
