@@ -54,7 +54,7 @@ def unbundled(content: RecordDict) -> RecordDict:
         MessageError: if the bundle is damaged.
     """
     records: dict[str, Any] = dict(content)
-    pieces = []
+    pieces: list[Any] = []
     while _PIECE.format(len(pieces)) in records:
         pieces.append(records.pop(_PIECE.format(len(pieces))))
     try:
