@@ -9,6 +9,7 @@ from fedsim.configuration.folders import with_callers_folder
 from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.messages.shell import quoted
+from fedsim.core.process.processes import without_main_script
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.estimates.forecast import Forecast
@@ -19,7 +20,6 @@ from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.definition.values import plain, value_text
 from fedsim.sweeps.command import dry_sweep, run_sweep
-from fedsim.sweeps.forking.processes import without_main_script
 from fedsim.tables import RunList
 
 

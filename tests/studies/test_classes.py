@@ -90,7 +90,7 @@ def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
 
 
 def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.sweeps.forking.processes.can_fork", lambda: False)  # as on macOS
+    monkeypatch.setattr("fedsim.core.process.processes.can_fork", lambda: False)  # as on macOS
     methods = {"Mine": {"strategy": defined(), "local": defined(name="Rule")}}
     content = {"settings": {"clients": 4, "cohort": 2}, "budget": {"rounds": 2}, "seeds": [0, 1], "methods": methods}
     runs = fedsim.compare(content, out=tmp_path, jobs=2).groups["Mine"]

@@ -24,11 +24,11 @@ from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
 from fedsim.configuration.compose import compose_run
 from fedsim.core.errors import ConfigError
+from fedsim.core.process.processes import can_fork, fork_server, start_process
 from fedsim.core.process.signals import SIGNALS
 from fedsim.runs.loading import MARKER
 from fedsim.runs.monitoring.progress import SweepProgress
 from fedsim.runs.storage.directory import RunDirectory
-from fedsim.sweeps.forking.processes import can_fork, fork_server, start_process
 from fedsim.sweeps.launcher import ProcessLauncher, Running
 from fedsim.sweeps.one_run import members
 from fedsim.sweeps.one_run.index import Index
@@ -79,7 +79,7 @@ LONG = "scratch" * 10
 AS_ON_MACOS = """
 import sys
 from fedsim.cli.main import main
-from fedsim.sweeps.forking import processes
+from fedsim.core.process import processes
 
 processes.can_fork = lambda: False
 sys.exit(main())
@@ -254,7 +254,7 @@ def test_a_spawned_member_survives_signals_while_it_imports(folder: Path, monkey
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
         assert not can_fork()
-    monkeypatch.setattr("fedsim.sweeps.forking.processes.can_fork", lambda: False)
+    monkeypatch.setattr("fedsim.core.process.processes.can_fork", lambda: False)
     monkeypatch.setattr("fedsim.sweeps.forking.run_process.start_process", start_and_signal)
     for name in ("torch", "pickle"):  # nor may it import the files of its folder
         (folder / f"{name}.py").write_text("raise SystemExit(3)")

@@ -15,6 +15,7 @@ from fedsim.configuration.compose import PLUGINS, compose, initialized_hydra
 from fedsim.configuration.hydra_versions import plugin_choice
 from fedsim.configuration.overrides import parse
 from fedsim.core.messages.shell import quoted
+from fedsim.core.process.processes import without_main_script
 from fedsim.runs import Run, is_complete, load
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.folder.result import TUNING
@@ -23,7 +24,6 @@ from fedsim.studies.reuse.kept_states import keeping_states
 from fedsim.sweeps.checking.checks import RunChecks, print_alike_once
 from fedsim.sweeps.checking.other_seeds import OtherSeeds
 from fedsim.sweeps.command import compose_sweep, plugin_settings, runs_here
-from fedsim.sweeps.forking.processes import without_main_script
 from fedsim.sweeps.internals import Callbacks
 from fedsim.sweeps.launcher import ProcessLauncher
 from fedsim.sweeps.loader import SweepConfigLoader

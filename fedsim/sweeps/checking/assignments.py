@@ -11,6 +11,7 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 
 from fedsim.core.errors import ConfigError
+from fedsim.core.process.processes import start_process, without_main_script
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import given_definitions
 from fedsim.runs.provenance.code.imported_files import files_of_module
@@ -18,7 +19,6 @@ from fedsim.runs.provenance.code.module_values import ModuleValues, script_value
 from fedsim.runs.provenance.code.second_import import differences
 from fedsim.runs.provenance.ingredients import Ingredients
 from fedsim.runs.provenance.program import module_of, named
-from fedsim.sweeps.forking.processes import start_process, without_main_script
 
 
 def check_assignments(present: Iterable[Ingredients]) -> None:

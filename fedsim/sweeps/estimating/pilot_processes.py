@@ -23,6 +23,7 @@ from fedsim.configuration.deriving import Composed
 from fedsim.core.errors import FedsimError
 from fedsim.core.messages.repeats import run_warnings
 from fedsim.core.process import cores
+from fedsim.core.process.processes import Process, without_main_script
 from fedsim.runs.estimates.pilot import Pilot
 from fedsim.runs.estimates.run_cost import RunCost
 from fedsim.runs.monitoring.progress import LiveProgress
@@ -30,7 +31,6 @@ from fedsim.runs.provenance.code.module_values import working_for
 from fedsim.runs.simulate import Observer, simulate
 from fedsim.sweeps.forking.hydra_config import LazyConfig
 from fedsim.sweeps.forking.places import Places, default_processes
-from fedsim.sweeps.forking.processes import Process, without_main_script
 from fedsim.sweeps.forking.run_process import IdleProcesses, Job, needs_own_process
 from fedsim.sweeps.one_run.failures import Failure
 from fedsim.sweeps.one_run.members import MemberRunner

@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
 
+from fedsim.core.process.fork_server import SERVER_ERRORS, ForkServer
+from fedsim.core.process.processes import fork_server
 from fedsim.core.user_code.introspection import LIBRARIES, package_of
 from fedsim.runs.parts import named_code
 from fedsim.runs.provenance.code.given_code import GivenCode
-from fedsim.sweeps.forking.fork_server import SERVER_ERRORS, ForkServer
 from fedsim.sweeps.forking.import_checks import has_loaded, import_safely
 from fedsim.sweeps.forking.libraries import libraries_of, modules_in
-from fedsim.sweeps.forking.processes import fork_server
 from fedsim.sweeps.forking.run_output import send_output
 
 LIBRARY_SERVER: ContextVar[LibraryServer | None] = ContextVar("library_server", default=None)

@@ -33,21 +33,21 @@ from fedsim.core.messages.repeats import (
     shown_by,
     topic_of,
 )
+from fedsim.core.process.fork_server import ForkServer
 from fedsim.core.process.gpus import showing_gpus
+from fedsim.core.process.processes import ALL_SIGNALS, Process, can_fork, start_process
 from fedsim.core.process.resources import reset_peak_memory
+from fedsim.core.process.serving import wait_for_launcher
 from fedsim.core.process.threads import limit_threads
 from fedsim.runs.monitoring.pace import Pace
 from fedsim.runs.monitoring.progress import completed_share, status_line
 from fedsim.runs.storage.directory import InUseError
 from fedsim.runs.trust import foreign_code
-from fedsim.sweeps.forking.fork_server import ForkServer
 from fedsim.sweeps.forking.gpus import GpuAccess
 from fedsim.sweeps.forking.hydra_config import LazyConfig
 from fedsim.sweeps.forking.libraries import SeenImports, own_packages
 from fedsim.sweeps.forking.library_server import LIBRARY_SERVER
-from fedsim.sweeps.forking.processes import ALL_SIGNALS, Process, can_fork, start_process
 from fedsim.sweeps.forking.run_output import end_output, send, send_output
-from fedsim.sweeps.forking.serving import wait_for_launcher
 from fedsim.sweeps.one_run.failures import Failure
 from fedsim.sweeps.one_run.members import (
     MemberRunner,

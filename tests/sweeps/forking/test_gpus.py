@@ -163,7 +163,7 @@ def test_a_run_with_ray_gets_its_share_or_what_it_reserves(pool, at_once, expect
 def test_parallel_runs_with_ray_see_different_gpus(visible, count, jobs, forks, expected, monkeypatch) -> None:
     declare(monkeypatch, count, visible)
     if not forks:
-        monkeypatch.setattr("fedsim.sweeps.forking.processes.get_all_start_methods", lambda: ["spawn"])
+        monkeypatch.setattr("fedsim.core.process.processes.get_all_start_methods", lambda: ["spawn"])
     notes = notes_of(f"[os.environ['{VISIBLE}'], gpus_of_sweep()]", "pool=ray", "pool.device=cuda", jobs=jobs)
     assert sorted(notes) == [[each, len(visible.split(","))] for each in expected]
     assert os.environ[VISIBLE] == visible
@@ -172,7 +172,7 @@ def test_parallel_runs_with_ray_see_different_gpus(visible, count, jobs, forks, 
 @pytest.mark.parametrize("forks", [True, False])
 def test_runs_have_the_precision_of_the_script(forks: bool, monkeypatch) -> None:
     if not forks:
-        monkeypatch.setattr("fedsim.sweeps.forking.processes.get_all_start_methods", lambda: ["spawn"])
+        monkeypatch.setattr("fedsim.core.process.processes.get_all_start_methods", lambda: ["spawn"])
     with restored_flags():
         CHANGES["high"](), CHANGES["sums of bfloat16"]()
         note = "__import__('support.torch_flags').torch_flags.answers()"

@@ -20,12 +20,12 @@ import pytest
 from support import wait_until
 
 import fedsim
-from fedsim.sweeps.forking import processes
-from fedsim.sweeps.forking.fork_server import _new_python
+from fedsim.core.process import processes
+from fedsim.core.process.fork_server import _new_python
+from fedsim.core.process.processes import fork_server, start_process
 from fedsim.sweeps.forking.gpus import GpuShares
 from fedsim.sweeps.forking.libraries import libraries_of
 from fedsim.sweeps.forking.library_server import LibraryServer
-from fedsim.sweeps.forking.processes import fork_server, start_process
 
 pytestmark = pytest.mark.skipif(not processes.can_fork(), reason="members are new Pythons")
 

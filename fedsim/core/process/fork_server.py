@@ -3,7 +3,7 @@
 Python's own fork server would not do. A program has only one, whose processes would all get our blocked signals and the
 environment of its start. And it cannot fork a second server, which imports further modules.
 
-This is the launcher's side; :mod:`fedsim.sweeps.forking.serving` runs in the server.
+This is the launcher's side; :mod:`fedsim.core.process.serving` runs in the server.
 
 A library is not imported here if its import starts a thread or CUDA, computes with torch, draws random numbers or keeps
 a file open. Runs get the environment variables, working directory and ``sys.path`` that the program has at the call. On
@@ -26,8 +26,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from fedsim.sweeps.forking.serving import fork_process, serve, socket_of, wait_for
-from fedsim.sweeps.forking.surroundings import Surroundings
+from fedsim.core.process.serving import fork_process, serve, socket_of, wait_for
+from fedsim.core.process.surroundings import Surroundings
 
 SERVER_ERRORS = (EOFError, OSError)
 """Raised by a request to a server that has exited."""
@@ -43,7 +43,7 @@ import sys
 sys.path[:0] = [each for each in sys.argv[2:] if each not in sys.path]
 import fedsim.cli.preloading
 from multiprocessing.connection import Connection
-from fedsim.sweeps.forking.serving import serve
+from fedsim.core.process.serving import serve
 serve(Connection(int(sys.argv[1])))
 """
 

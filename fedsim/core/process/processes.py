@@ -1,4 +1,4 @@
-"""Starts the processes of a sweep's runs: by a fork server on Linux, and as new Pythons on macOS.
+"""Starts processes for the user's code, such as a sweep's runs: by a fork server on Linux, as new Pythons on macOS.
 
 Terminals and schedulers send signals to all processes. So each process starts with blocked signals, and a run
 unblocks them when it has set its handlers.
@@ -21,21 +21,11 @@ from multiprocessing.process import BaseProcess
 from types import ModuleType
 from typing import Any
 
+from fedsim.core.process.fork_server import SERVER_ERRORS, ForkedProcess, ForkServer
 from fedsim.core.process.signals import SIGNALS, WARNING_SIGNALS
-from fedsim.sweeps.forking.fork_server import SERVER_ERRORS, ForkedProcess, ForkServer
-from fedsim.sweeps.forking.surroundings import changed_variables
+from fedsim.core.process.surroundings import changed_variables
 
 Process = BaseProcess | ForkedProcess
-
-PRELOADED = [
-    "fedsim.sweeps.launcher",
-    "pyarrow.parquet",
-    "pandas",
-    "psutil",
-    "fedsim.data.tables.reading.parts",
-    "fedsim.data.checking.checks",
-]
-"""Modules that every run needs. They are imported once for all, because this takes longer than many short runs."""
 
 ALL_SIGNALS = {*SIGNALS, *WARNING_SIGNALS}
 """The signals after which a sweep saves its runs and exits."""
@@ -61,7 +51,7 @@ def can_fork() -> bool:
 
 
 def fork_server() -> ForkServer:
-    """Return the server that has imported :data:`PRELOADED`. It is started if necessary, and kept for later sweeps."""
+    """Return the server that has imported what all runs need. It is started if necessary, and kept for later use."""
     if server := _servers.get(os.getpid()):
         if server.is_alive() and not any(
             each.startswith(READ_AT_START) for each in changed_variables(server.environment)
@@ -91,6 +81,11 @@ def start_process(main: Callable[..., None], ends: Sequence[Connection], server:
     if can_fork():
         with contextlib.suppress(*SERVER_ERRORS):  # the server was killed, or a sandbox forbids Unix sockets
             return (server or fork_server()).fork(main, ends)
+    return start_new_python(main, ends)
+
+
+def start_new_python(main: Callable[..., None], ends: Sequence[Connection]) -> Process:
+    """As :func:`start_process`, without a fork. This takes seconds."""
     process = process_context().Process(target=_ReadAtOnce(main), args=ends)
     with _blocked_signals(), _safe_path():
         process.start()

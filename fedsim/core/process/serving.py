@@ -1,4 +1,4 @@
-"""What runs in a :mod:`fork server <fedsim.sweeps.forking.fork_server>`, and at the start of its processes."""
+"""What runs in a :mod:`fork server <fedsim.core.process.fork_server>`, and at the start of its processes."""
 
 from __future__ import annotations
 
