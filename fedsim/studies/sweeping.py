@@ -52,8 +52,8 @@ def sweep(
             must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
             ``data`` may be a :class:`~fedsim.Dataset`.
         jobs: number of runs at a time; default: one per core.
-        allow_changes: keep the runs of another program: other code, other values in your modules, or another release
-            of fedsim. Also continue stopped runs although versions of libraries have changed.
+        allow_changes: keep the runs of another program: other code, other values, or another release of fedsim.
+            Also continue stopped runs although versions of libraries have changed.
         redo: set aside the runs of another program or of other data, and make them again.
         dry_run: check the settings, print which runs would be made and why, and return this. Nothing is changed.
         estimate: a dry run that also makes short pilots, and prints what the runs would cost. The result has their

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -64,7 +64,7 @@ def _with_programs(runs: Sequence[Evidence], folders: dict[Path | None, Allowed]
     identities = [each.run.manifest for each in runs]
     versions = shared_code([each.run for each in runs])
     found, first_strings = [], dict[tuple[Allowed, str], str]()
-    for each, values, code in zip(runs, shared_values(identities), versions, strict=True):
+    for each, values, code in zip(runs, _values_by_release(identities), versions, strict=True):
         if each.run.in_memory.get(ALLOWS_CHANGES):
             found.append(each._replace(values={key: each.values[key] for key in each.certain if key in each.values}))
             continue
@@ -82,10 +82,24 @@ def _with_programs(runs: Sequence[Evidence], folders: dict[Path | None, Allowed]
     return _comparable(found) if len({each.get("fedsim") for each in identities}) > 1 else found
 
 
+def _values_by_release(identities: Sequence[Mapping[str, Any]]) -> list[dict[str, str]]:
+    """Return the values of each run. One that an earlier release has not read still tells the later runs apart."""
+    found: dict[int, dict[str, str]] = {}
+    for release in {each.get("fedsim") for each in identities}:
+        alike = {index: each for index, each in enumerate(identities) if each.get("fedsim") == release}
+        found |= zip(alike, shared_values(list(alike.values())), strict=True)
+    return [found[index] for index in range(len(identities))]
+
+
 def _comparable(runs: Sequence[Evidence]) -> list[Evidence]:
-    """Return the evidence of runs of several releases, without the values that only some have read, or hashed."""
+    """Return the evidence of runs of several releases, without the values that only some have read, or hashed.
+
+    Those that differ within one release stay.
+    """
     forms = [{(key, is_text_hash(value)) for key, value in each.values.items()} for each in runs]
     kept = {key for key, _ in set.intersection(*forms)}.union(*(each.certain for each in runs))
+    for release in {each.run.manifest.get("fedsim") for each in runs}:
+        kept.update(differing([each for each in runs if each.run.manifest.get("fedsim") == release]))
     return [each._replace(values={key: value for key, value in each.values.items() if key in kept}) for each in runs]
 
 

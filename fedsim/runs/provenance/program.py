@@ -1,8 +1,8 @@
 """Decides whether two runs come from one *program*, for studies, sweeps, resumes and reports.
 
-A program is the user's code, the visible values in her modules and in the objects that she passes, and fedsim's
-release. These values do not count: names that begin with ``_``, the ``FLAGS``, and those that differ between two
-imports by one command, such as a timestamp. Comments and the paths of files do not count either.
+A program is the user's code, the values in her modules, in her script and in the objects that she passes, and fedsim's
+release. These values do not count: names that begin with ``_``, the ``FLAGS``, other flags that only steer fedsim, and
+those that follow from the clock or differ between two imports. Comments and the paths of files do not count either.
 
 A folder remembers the changes that the user has allowed (:class:`Allowed`). Nothing here imports torch.
 """
@@ -19,8 +19,9 @@ from fedsim.core.disk.files import write
 from fedsim.core.errors import ConfigError, FedsimError
 from fedsim.core.messages.name_lists import shortened
 from fedsim.core.records.release_keys import BEGUN_BY, SCRIPTS
+from fedsim.core.settings.clock_readings import may_be_stamp
 from fedsim.core.settings.text_hashes import is_text_hash
-from fedsim.runs.provenance.stored_files import TEXT_HASHES, VALUES, code_versions, entry_of, strategy_hashes
+from fedsim.runs.provenance.stored_files import STEERING, TEXT_HASHES, VALUES, code_versions, entry_of, strategy_hashes
 from fedsim.runs.results import Run, read_mapping
 
 Identity = Mapping[str, Any]
@@ -36,6 +37,8 @@ UNSET = "unset"
 ALLOWED_FILE = ".fedsim-allowed.json"
 
 _MOST_NAMED = 8
+
+_SCRIPT = "__main__."
 
 RELEASE, CODE, FILE, NUMBER, STRING = "release", "code", "file", "number", "string"
 
@@ -54,6 +57,11 @@ class Change(NamedTuple):
     def is_value(self) -> bool:
         """Whether this is a number or a string."""
         return self.kind in (NUMBER, STRING)
+
+    @property
+    def is_allowed_by_name(self) -> bool:
+        """Whether the value may be new at each start. A script cannot be imported again to find this out."""
+        return self.kind == STRING or (self.kind == NUMBER and self.name.startswith(_SCRIPT) and may_be_stamp(self.now))
 
     @property
     def text(self) -> str:
@@ -91,22 +99,39 @@ def value_change(name: str, before: Any, now: Any) -> Change:
 
 
 def changed_values(stored: Identity, present: Identity) -> list[Change]:
-    """Return the values that differ in the user's modules that both runs have used."""
+    """Return the values that differ in the user's modules and definitions that both runs have used."""
     old, new = shared_values([stored, present])
     pairs = {name: (old.get(name, UNSET), new.get(name, UNSET)) for name in old | new}
     return [value_change(name, before, now) for name, (before, now) in pairs.items() if before != now]
 
 
 def shared_values(identities: Sequence[Identity]) -> list[dict[str, str]]:
-    """Return for each run the values, by name, of the user's modules that all these runs have recorded."""
+    """Return for each run the values, by name, of the modules and definitions that all these runs have recorded."""
     found: list[dict[str, str]] = [{} for _ in identities]
     for key in (VALUES, TEXT_HASHES):
         files = [entry_of(each, key) for each in identities]
-        for file in [name for name in files[0] if all(name in each for each in files)]:
+        for file in sorted(name for name in files[0] if all(name in each for each in files)):
             for own, values in zip(found, files, strict=True):
-                own.update(entry_of(values, file))
+                _add_values(own, entry_of(values, file))
     uncounted = {name for own in found for name, value in own.items() if value == UNCOUNTED or not counts(name)}
+    flags = [_flags_of(each) for each in identities]
+    counted = {name for own, steering in zip(found, flags, strict=True) for name in own.keys() - steering}
+    uncounted |= set().union(*flags) - counted
     return [{name: value for name, value in own.items() if name not in uncounted} for own in found]
+
+
+def _add_values(values: dict[str, str], more: Mapping[str, str]) -> None:
+    """Add the values of a file or definition. The closures of two definitions may have a name for different values."""
+    for name, value in more.items():
+        if values.setdefault(name, value) != value:
+            values[name] += f", {value}"
+
+
+def _flags_of(identity: Identity) -> set[str]:
+    names = identity.get(STEERING)
+    if not isinstance(names, list):
+        return set()
+    return set(map(str, names))
 
 
 def shared_code(runs: Sequence[Run]) -> list[dict[str, str]]:
@@ -116,10 +141,18 @@ def shared_code(runs: Sequence[Run]) -> list[dict[str, str]]:
     that script, whose name depends on its position. A run that has not imported a file fits its first version.
     """
     found = []
-    for run in runs:
-        versions = code_versions(run.manifest) | strategy_hashes(run.manifest, "defining")
+    all_versions = [code_versions(run.manifest) | strategy_hashes(run.manifest, "defining") for run in runs]
+    # Equal content is equal code, also for a run that has only the first hash.
+    statements = dict(each for own in all_versions for each in own.values() if each.sha256 != each.statements)
+    for run, versions in zip(runs, all_versions, strict=True):
         left_out = [*run.manifest.get(SCRIPTS, ()), run.setting("data._target_")]
-        found.append({name: each.statements for name, each in versions.items() if name not in left_out})
+        found.append(
+            {
+                name: statements.get(each.sha256, each.statements)
+                for name, each in versions.items()
+                if name not in left_out
+            }
+        )
     if len({release_of(run.manifest) for run in runs}) > 1:  # an upgrade is no edit
         found = [{name: each for name, each in own.items() if not name.startswith("fedsim/")} for own in found]
     first = {name: version for own in reversed(found) for name, version in own.items()}
@@ -134,7 +167,7 @@ def with_values(identity: Identity, changed: Mapping[str, str]) -> dict[str, Any
             marked[key] = {file: dict(values) for file, values in identity[key].items()}
     for name, value in sorted(changed.items()):
         for file in entry_of(marked, VALUES):
-            if name.startswith(f"{module_of(file)}."):
+            if name.startswith(f"{module_of(file)}.") or name in marked[VALUES][file] | marked[TEXT_HASHES][file]:
                 marked[VALUES][file].pop(name, None)
                 marked[TEXT_HASHES][file].pop(name, None)
                 marked[TEXT_HASHES if is_text_hash(value) else VALUES][file][name] = value
@@ -155,25 +188,32 @@ def uncounted_in(identity: Identity) -> set[str]:
 class Allowed:
     """The changes that the folder of a sweep or study tolerates.
 
-    A string is allowed by its name, so that a job id stops a folder only once. Code, numbers and releases are allowed
-    for one pair of versions.
+    A string is allowed by its name, so that a job id or a script's time stamp stops a folder only once. Code, numbers
+    and releases are allowed for one pair of versions.
 
     Attributes:
+        folder: None if it does not exist yet.
         strings: the names of the allowed strings.
         pairs: the name, the stored and the newer version of each other allowed change.
-        uncounted: the names of the values that have differed between two imports by one command.
+        uncounted: the names of the values that have differed between two imports by one command, for reports.
+        of_nodes: the names of the values that may differ between a command and its runs.
+        repeated: the folders in ``.outdated`` whose runs a study is repeating after an edit, the newest last.
     """
 
     def __init__(self, folder: Path | None) -> None:
-        self._folder = folder
+        self.folder = folder
         self.strings: set[str] = set()
         self.uncounted: set[str] = set()
+        self.of_nodes: set[str] = set()
+        self.repeated: list[str] = []
         self.pairs: list[tuple[str, str, str]] = []
         with contextlib.suppress(FedsimError, LookupError, TypeError, ValueError):  # then nothing is allowed
             if folder is not None and (folder / ALLOWED_FILE).exists():
                 stored = read_mapping(folder / ALLOWED_FILE)
                 self.pairs = [(str(name), str(before), str(now)) for name, before, now in stored["pairs"]]
                 self.strings, self.uncounted = set(map(str, stored["strings"])), set(map(str, stored["uncounted"]))
+                self.of_nodes = set(map(str, stored.get("of_nodes", ())))
+                self.repeated = list(map(str, stored.get("repeated", ())))
         self._stored = self._content()
 
     @classmethod
@@ -186,8 +226,8 @@ class Allowed:
         return known[folder]
 
     def covers(self, change: Change) -> bool:
-        """Return whether a change was allowed, in either direction, or does not count."""
-        if change.name in self.uncounted or (change.kind == STRING and change.name in self.strings):
+        """Return whether a change was allowed, in either direction."""
+        if change.name in self.strings and change.is_allowed_by_name:
             return True
         return self.newest(change.name, change.before) == self.newest(change.name, change.now)
 
@@ -205,7 +245,7 @@ class Allowed:
     def add(self, changes: Iterable[Change]) -> None:
         """Allow some changes."""
         for each in changes:
-            if each.kind == STRING:
+            if each.is_allowed_by_name:
                 self.strings.add(each.name)
             elif not self.covers(each):
                 self.pairs.append((each.name, self.newest(each.name, each.before), self.newest(each.name, each.now)))
@@ -216,14 +256,16 @@ class Allowed:
         Raises:
             ConfigError: if it cannot be written.
         """
-        if self._folder is None or self._content() == self._stored:
+        if self.folder is None or self._content() == self._stored:
             return
         try:
-            self._folder.mkdir(parents=True, exist_ok=True)
-            write(self._folder / ALLOWED_FILE, [json.dumps(self._content(), indent=2).encode()])
+            self.folder.mkdir(parents=True, exist_ok=True)
+            write(self.folder / ALLOWED_FILE, [json.dumps(self._content(), indent=2).encode()])
         except OSError as error:
-            raise ConfigError(f"out={self._folder}: cannot be written: {error.strerror or error}") from None
+            raise ConfigError(f"out={self.folder}: cannot be written: {error.strerror or error}") from None
         self._stored = self._content()
 
     def _content(self) -> dict[str, Any]:
-        return {"strings": sorted(self.strings), "uncounted": sorted(self.uncounted), "pairs": list(self.pairs)}
+        names = {"strings": self.strings, "uncounted": self.uncounted, "of_nodes": self.of_nodes}
+        lists = {"pairs": list(self.pairs), "repeated": list(self.repeated)}
+        return {key: sorted(each) for key, each in names.items()} | lists

@@ -18,11 +18,13 @@ PATHS = "own_paths"
 """Key of an identity with the path of each of the user's files, relative to the working folder."""
 
 VALUES = "own_values"
-"""Key of an identity with the numbers in each of the user's modules, by file and dotted name."""
+"""Key of an identity with the numbers in each of the user's modules and given definitions, by dotted name."""
 
 TEXT_HASHES = "own_texts"
 """As ``VALUES``, with a short hash of each string."""
 
+STEERING = "own_flags"
+"""Key of an identity with the names of the values that were arguments of the call of fedsim, such as ``args.jobs``."""
 
 STRATEGIES = "strategies"
 """Key of an identity. ``defining`` and ``imported`` have hashes of files in ``strategies/``, by name.
@@ -30,7 +32,10 @@ STRATEGIES = "strategies"
 
 
 class CodeVersion(NamedTuple):
-    """The hashes of one of the user's files or of a notebook's definition: of all bytes, and of the statements."""
+    """The hashes of one of the user's files or of a notebook's definition.
+
+    ``sha256`` covers all bytes, or the definition with its values. ``statements`` covers only the code.
+    """
 
     sha256: str
     statements: str

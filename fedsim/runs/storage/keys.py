@@ -18,7 +18,8 @@ Reports, sweeps and resumes read them. The keys for users are in ``docs/referenc
 - ``own_code``, ``imported_code``, ``own_statements``: the hashes of the user's source files and of a notebook's
   definitions; of further files that the run has imported; of all these without comments
 - ``own_paths``, ``own_values``, ``own_texts``: the paths of these files, relative to the working folder; the numbers in
-  their modules; a hash of 16 bits for each string there. ``~`` stands for a value that does not count
+  their modules and in definitions; a hash of 16 bits for each string. ``~`` stands for a value that does not count
+- ``own_flags``: which of these values were arguments of the call of fedsim, such as ``args.jobs``
 - ``scripts``: which of these files has started the run
 - ``strategies``: the hashes of the included strategies that the run uses
 - ``traces``, ``files``: the hashes and the paths of the files that settings name, such as a partition or a graph

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from fedsim.core.errors import FedsimError
@@ -117,7 +118,7 @@ class StageRuns:
         changed = {path: each.inputs() for path, each in differences.items()}
         self._cache.inputs.forget_data()
         if kept := {path: names for path, names in changed.items() if names and path in self._cache.kept}:
-            self._warn(f"{stage}: {describe(kept)}; to use the present files, leave out --allow-changes")
+            self._warn(f"{stage}: {describe(kept)}; to use the present files, add --redo")
         if late := {path: names for path, names in changed.items() if names and path not in kept}:
             self._warn(
                 f"{stage}: {describe(late)}, which changed during the study or differs on another machine; run the "
@@ -129,7 +130,8 @@ class StageRuns:
         continue_shorter({self.folder / each.name: each for each in runs}, self.folder, self._cache)
         try:
             with telling_space(runs, self.folder):
-                self._launch(runs, self.folder, self._columns, **options)
+                launch = partial(self._launch, runs, self.folder, self._columns, **options)
+                self._cache.program.launch(launch, self.folder.parent)
         except StoppedError as error:
             self.left |= error.stops
             if not all(each.needs_processor for each in error.stops.values()):

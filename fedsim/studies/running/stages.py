@@ -128,6 +128,7 @@ class Stages:
         complete = self._final_runs(chosen, final, tuning_runs.left)
         if not complete:
             raise FedsimError(f"{self.folder}: no method has a complete run, because all have failed")
+        self.cache.program.note_repeated([])  # a later flag must not bring old runs into a finished study
         if study.claims:  # the final runs may have continued those of a base
             study, decided = self.planner.marked(final_runs(self.plan, chosen)), self.planner.after(tuning, choices)
         groups = with_labels(complete, study, self._warn)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedsim.runs.provenance.code.module_values import script_values
 from fedsim.runs.provenance.ingredients import Difference
-from fedsim.sweeps.checking.assignments import check_assignments
+from fedsim.runs.trust import foreign_code
 from fedsim.sweeps.checking.rejections import Rejections
 from fedsim.sweeps.one_run.folder_program import FolderProgram, Wanted, shared_changes
 from fedsim.sweeps.one_run.inputs import Inputs, Planned
@@ -22,10 +21,10 @@ def check_programs(
     """Check the runs of a sweep, each with its folder if that is known. ``redo`` gets the runs to set aside.
 
     Raises:
-        ConfigError: as :meth:`FolderProgram.settle` and :func:`check_assignments` do.
+        ConfigError: as :meth:`FolderProgram.settle` and :meth:`FolderProgram.fix_values` do.
     """
     stored = readable_runs(sorted(program.folder.glob("[!.]*"))) if program.folder else {}
-    if not (stored or script_values()):
+    if not (stored or any(foreign_code(run.config) for _, run in runs)):
         return
     present, changes, trains = {}, {}, False
     for (path, run), planned in zip(runs, _planned([run for _, run in runs], inputs), strict=True):
@@ -38,7 +37,7 @@ def check_programs(
             changes[earlier] = difference.program
             trains |= not (earlier.finished and difference.has_same_config)
     if trains or any(changes.values()):
-        check_assignments(present.values())
+        program.fix_values(present.values())
     if trains or redo:  # new runs would join those that the command does not ask for
         changes |= {each: shared_changes(each, present.values()) for each in stored.values()}
     outdated = program.settle(changes, [run for _, run in runs], trains, can_redo=not is_search)

@@ -27,7 +27,7 @@ from fedsim.core.process.processes import Process, without_main_script
 from fedsim.runs.estimates.pilot import Pilot
 from fedsim.runs.estimates.run_cost import RunCost
 from fedsim.runs.monitoring.progress import LiveProgress
-from fedsim.runs.provenance.code.module_values import working_for
+from fedsim.runs.provenance.code.fixed_values import working_for
 from fedsim.runs.simulate import Observer, simulate
 from fedsim.sweeps.forking.hydra_config import LazyConfig
 from fedsim.sweeps.forking.places import Places, default_processes

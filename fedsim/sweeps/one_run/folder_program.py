@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,12 +14,18 @@ from fedsim.core.settings.config_hash import hashed_settings
 from fedsim.data.summary import counted
 from fedsim.runs import Run
 from fedsim.runs.limits import is_limit
-from fedsim.runs.provenance.code.second_import import varying_names
+from fedsim.runs.parts import named_code
+from fedsim.runs.provenance.code.fixed_values import fixed_values
+from fedsim.runs.provenance.code.given_code import given_definitions
+from fedsim.runs.provenance.code.imported_files import files_of_module
+from fedsim.runs.provenance.code.module_values import modules_of_script, state_of_runs
+from fedsim.runs.provenance.code.second_import import Findings, import_again, modules_with
 from fedsim.runs.provenance.ingredients import Difference, Ingredients
 from fedsim.runs.provenance.places import GIVEN_DATA
-from fedsim.runs.provenance.program import CODE, FILE, RELEASE, STRING, Allowed, Change, named
+from fedsim.runs.provenance.program import CODE, FILE, RELEASE, Allowed, Change, module_of, named
 from fedsim.runs.provenance.stored_files import strategy_hashes
 from fedsim.runs.settings import flat_settings
+from fedsim.sweeps.one_run.stops import StoppedError
 
 
 class Wanted(NamedTuple):
@@ -44,19 +50,100 @@ class FolderProgram:
         self.folder, self.allow_changes, self.redo = folder, allow_changes and not redo, redo
         self._allowed, self._is_dry = Allowed(folder), is_dry
         self._examined: set[str] = set()
-        """The names of the values that a second import has shown to count, or not to count."""
+        """The modules that have been imported again."""
+
+    def fix_values(self, present: Iterable[Ingredients]) -> None:
+        """Find out which values of some runs count, before they are compared or made.
+
+        Raises:
+            ConfigError: if the script has assigned a value in a module, which the runs would not get.
+        """
+        fixed = fixed_values()
+        fixed.of_nodes |= self._allowed.of_nodes
+        fixed.varying |= state_of_runs()
+        named_by_runs = {frozenset(dotted for _, dotted in named_code(each.config)) for each in present}
+        used = {frozenset(_modules_of(names) & fixed.modules.keys()) for names in named_by_runs}
+        modules = set[str]().union(*used)
+        if modules <= self._examined:
+            return
+        sharing = [each for each in used if each != modules and any(each & other for other in used - {each})]
+        changed = self._import_again(modules, sharing).changed
+        of_script = modules_of_script()
+        assigned = [each for each in changed if each.name not in fixed.varying and modules_with([each]) & of_script]
+        if assigned:
+            raise ConfigError(
+                f"{assigned[0].name}: differs from a new import of its module ({named(assigned)}), but each run "
+                "imports the module anew; give the value to your class as a setting, or write it into the file and "
+                "reload the module; if it affects no result, begin its name with _"
+            )
+
+    def _import_again(self, modules: Collection[str], subsets: Iterable[Collection[str]] = ()) -> Findings:
+        findings = import_again(modules, subsets)
+        fixed_values().varying |= findings.varying
+        self._examined.update(modules)
+        return findings
+
+    def launch(self, make_runs: Callable[[], None], folder: Path) -> None:
+        """Make runs in the ``folder`` of this object, and once more if they stop for values that may differ.
+
+        Raises:
+            ConfigError: if runs have found other values, and these count.
+        """
+        while True:
+            try:
+                return make_runs()
+            except StoppedError as error:
+                found = sorted({each for stop in error.stops.values() for each in stop.values})
+                if not found or not all(each.values or each.needs_processor for each in error.stops.values()):
+                    raise
+            self._accept(found, folder)
+
+    def _accept(self, found: Sequence[Change], folder: Path) -> None:
+        """Let the runs have other values than the command, or raise a :class:`ConfigError`."""
+        findings = self._import_again(modules_with(found))
+        found = [each for each in found if each.name not in findings.varying]
+        if not found:
+            return
+        stopped = f"out={folder}: runs have stopped, because they found other values than the command ({named(found)})"
+        if findings.has_failed or {each.name for each in found} & {each.name for each in findings.changed}:
+            raise ConfigError(
+                f"{stopped}; a file that your module reads has changed since the start: undo this and repeat the "
+                "command, or add --redo to train all runs with the new values"
+            )
+        if not self.allow_changes:
+            raise ConfigError(
+                f"{stopped}; give the nodes the same environment variables and files, or add --allow-changes if these "
+                "values affect no result"
+            )
+        self._allowed.folder = folder  # a new one has been made by now
+        self._allowed.of_nodes.update(each.name for each in found)
+        fixed_values().of_nodes |= self._allowed.of_nodes
+        self.allow(each for each in found if each.is_allowed_by_name)  # the next command may be on such a node
 
     def objections(self, changes: Iterable[Change]) -> list[Change]:
         """Return the changes that count, and that the folder has not allowed.
 
-        With ``redo``, only strings stay allowed, so that a job id repeats no run.
+        With ``redo``, only names stay allowed, so that a job id repeats no run.
         """
         allowed = self._allowed
-        found = [each for each in changes if not allowed.covers(each) or (self.redo and each.kind != STRING)]
-        if new := [each for each in found if each.is_value and each.name not in self._examined]:
-            self._examined.update(each.name for each in new)
-            allowed.uncounted |= varying_names(new)
-        return [each for each in found if each.name not in allowed.uncounted]
+        found = [each for each in changes if not allowed.covers(each) or (self.redo and not each.is_allowed_by_name)]
+        values = [each for each in found if each.is_value]
+        if not values:
+            return found
+        self._import_again(modules_with(values) - self._examined)
+        names, varying = {each.name for each in values}, fixed_values().varying
+        allowed.uncounted = (allowed.uncounted - names) | (names & varying)
+        return [each for each in found if each.name not in varying]
+
+    @property
+    def repeated(self) -> Sequence[str]:
+        """The folders in ``.outdated`` whose runs ``allow_changes`` takes back, the newest last."""
+        return self._allowed.repeated
+
+    def note_repeated(self, folders: Iterable[str]) -> None:
+        """Replace :attr:`repeated`."""
+        self._allowed.repeated = list(folders)
+        self.allow([])
 
     def allow(self, changes: Iterable[Change]) -> None:
         """Let the folder remember some changes."""
@@ -108,6 +195,13 @@ class FolderProgram:
         return (
             f"out={self.folder}: has {counted(count, 'run')} of another program ({named(changes)}); {again}, or {keep}"
         )
+
+
+def _modules_of(names: Collection[str]) -> set[str]:
+    """Return the user's modules that the code with some dotted names imports. The script may have loaded others."""
+    modules = {name.rpartition(".")[0] for name in names}
+    modules.update(module for each in given_definitions(names).values() for module in each.modules)
+    return {module_of(file) for module in modules for file in files_of_module(module)}
 
 
 def _has_results(run: Run) -> bool:

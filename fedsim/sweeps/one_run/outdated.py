@@ -50,8 +50,8 @@ def runs_once_at(path: Path) -> list[Run]:
     return earlier_runs(path.parent, name=glob.escape(path.name))
 
 
-def set_aside(paths: Iterable[Path], home: Path) -> None:
-    """Move runs to a new folder within ``home``, one for each sweep.
+def set_aside(paths: Iterable[Path], home: Path) -> list[str]:
+    """Move runs to a new folder within ``home``, one for each sweep, and return the names of these folders.
 
     Raises:
         FedsimError: if they cannot be moved.
@@ -62,6 +62,7 @@ def set_aside(paths: Iterable[Path], home: Path) -> None:
             numbered = (home / OUTDATED / f"{path.absolute().parent.name}_{number}" for number in count(1))
             places[path.parent] = next(each for each in numbered if not each.exists())
         _move(path, places[path.parent] / path.name)
+    return [each.name for each in places.values()]
 
 
 def bring_back(earlier: Path, path: Path) -> None:
@@ -87,8 +88,10 @@ def describe(outdated: Mapping[Path, Sequence[str]]) -> str:
     return f"{counted(len(outdated), 'run')} used another version of {', '.join(files)}"
 
 
-def announce(home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, repeated: int) -> None:
-    """Print one line about the runs that were set aside and brought back, and how many may be made again."""
+def announce(
+    home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, repeated: int, undoing: str = ""
+) -> None:
+    """Print one line about the runs that were moved, how many may be made again, and the advice ``undoing``."""
     clauses = []
     if outdated:
         clauses.append(f"{describe(outdated)}; moved to {home / OUTDATED}")
@@ -96,6 +99,8 @@ def announce(home: Path, outdated: Mapping[Path, Sequence[str]], returned: int, 
         clauses.append(f"{counted(returned, 'run')} of the present files came back from {OUTDATED}")
     if repeated:
         clauses.append(f"up to {counted(repeated, 'run')} will be repeated with the present files")
+        if undoing:
+            clauses.append(undoing)
     if clauses:
         print_warning("; ".join(clauses))
 

@@ -9,14 +9,20 @@ from typing import NamedTuple
 from fedsim.core.disk.files import DISK_FULL_ERRORS, shown
 from fedsim.core.errors import FedsimError
 from fedsim.core.messages.shell import override
+from fedsim.runs.provenance.code.fixed_values import OtherValuesError
+from fedsim.runs.provenance.program import Change
 from fedsim.runs.storage.resuming import ChangedError
 
 
 class Stop(NamedTuple):
-    """Why a run is not complete, in a few words, and whether only a node with another processor can continue it."""
+    """Why a run is not complete, in a few words, and whether only a node with another processor can continue it.
+
+    ``values`` are those that it has found in place of the command's.
+    """
 
     reason: str
     needs_processor: bool = False
+    values: tuple[Change, ...] = ()
 
 
 class OtherProcessorError(ChangedError):
@@ -61,6 +67,8 @@ def stop_behind(error: BaseException | None) -> Stop | None:
     while error is not None:
         if isinstance(error, OtherProcessorError):
             return error.stop
+        if isinstance(error, OtherValuesError):
+            return Stop(str(error), values=error.args[0])
         if isinstance(error, OSError) and error.errno in DISK_FULL_ERRORS:
             return Stop(error.strerror or "the disk is full")
         error = error.__cause__ or error.__context__

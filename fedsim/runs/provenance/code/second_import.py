@@ -1,63 +1,99 @@
-"""Imports the user's modules once more, in a new process, to find the values that an import does not determine."""
+"""Imports the user's modules once more, in a process like that of a run, to learn what their values depend on."""
 
 from __future__ import annotations
 
-import json
-import subprocess
+import contextlib
+import os
 import sys
-import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from importlib import import_module
-from pathlib import Path
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from typing import NamedTuple
 
-from fedsim.runs.provenance.code.module_values import ModuleValues, imported_values, values_in
-from fedsim.runs.provenance.program import UNCOUNTED, UNSET, Change, counts, value_change
+from fedsim.core.process.processes import Process, start_new_python, start_process, without_main_script
+from fedsim.core.user_code.snapshot import Snapshot, adopt_snapshot, current_snapshot
+from fedsim.runs.provenance.code.module_values import ModuleValues, differences, imported_values, values_in
+from fedsim.runs.provenance.code.shifted_clock import shift_clock
+from fedsim.runs.provenance.program import Change
 
-_START = f"""
-import json, sys
-sys.path[:], sys.argv, modules, file = json.load(sys.stdin)
-from {__name__} import write_values
-write_values(modules, file)
-"""
+
+class Findings(NamedTuple):
+    """How new imports of some modules differ from the loaded ones.
+
+    Attributes:
+        varying: the names of the values that follow from the clock, or differ between any two imports.
+        changed: the other differences, as after an assignment, or an edit of a file that a module reads.
+        has_failed: whether a module could not be imported.
+    """
+
+    varying: set[str]
+    changed: list[Change]
+    has_failed: bool = False
+
+
+def import_again(modules: Collection[str], subsets: Iterable[Collection[str]] = ()) -> Findings:
+    """Compare some loaded modules with new imports. Usually one is enough.
+
+    Args:
+        modules: their names.
+        subsets: those that a run imports without the others, which may have filled a registry that they share.
+    """
+    own = {name: values for name, values in imported_values().items() if name in modules}
+    if not any(own.values()):
+        return Findings(set(), [])
+    trials = [_new_values(own, shifts_clock=True), *map(_new_values, subsets)]
+    if trials[0].keys() == own.keys() and not any(differences(each, own) for each in trials):
+        return Findings(set(), [])
+    # This import comes last. If a file was edited at any time, each trial agrees with it or with the loaded modules.
+    plain = _new_values(own)
+    varying = {name for each in trials for name in _differing(each, own) & _differing(each, plain)}
+    others = _differing(plain, own) - varying
+    if others:  # forks share the order of sets and the state of NumPy's generator
+        varying |= others & _differing(plain, _new_values(own, start=start_new_python))
+    changed = [each for each in differences(plain, own) if each.name not in varying]
+    return Findings(varying, changed, has_failed=plain.keys() != own.keys())
+
+
+def modules_with(changes: Sequence[Change]) -> set[str]:
+    """Return the loaded modules that some values may belong to."""
+    return {module for module in imported_values() if any(each.name.startswith(f"{module}.") for each in changes)}
 
 
 def varying_names(changes: Sequence[Change]) -> set[str]:
-    """Return the names of the changed values that differ between any two imports, as a timestamp does."""
-    names = {each.name for each in changes}
-    own = {module: values for module, values in imported_values().items() if _has_any(module, names)}
-    if not (candidates := differences(fresh := _new_values(own), own)):
-        return set()
-    # A script may have assigned the value in this process.
-    return names & {each.name for each in candidates} & {each.name for each in differences(fresh, _new_values(own))}
+    """Return the names of those changed values that do not count; see :class:`Findings`."""
+    return import_again(modules_with(changes)).varying & {each.name for each in changes}
 
 
-def _has_any(module: str, names: Collection[str]) -> bool:
-    return any(name.startswith(f"{module}.") for name in names)
+def _differing(first: ModuleValues, second: ModuleValues) -> set[str]:
+    return {each.name for each in differences(first, second)}
 
 
-def differences(first: ModuleValues, second: ModuleValues) -> list[Change]:
-    """Return the values that differ in the modules that both have."""
-    changes = []
-    for module in first.keys() & second.keys():
-        for name in filter(counts, first[module] | second[module]):
-            before, now = first[module].get(name, UNSET), second[module].get(name, UNSET)
-            if before != now and UNCOUNTED not in (before, now):
-                changes.append(value_change(name, before, now))
-    return sorted(changes)
+def _new_values(
+    modules: Collection[str], shifts_clock: bool = False, start: Callable[..., Process] = start_process
+) -> ModuleValues:
+    """Return the values of those modules that a new process can import."""
+    ours, theirs = Pipe(duplex=False)
+    with ours:
+        with theirs, without_main_script():
+            process = start(partial(_send_values, list(modules), current_snapshot(), shifts_clock), [theirs])
+        try:
+            return dict(ours.recv())
+        except EOFError:
+            return {}
+        finally:
+            process.kill()
+            process.join()
 
 
-def _new_values(modules: Collection[str]) -> ModuleValues:
-    """Return the values of some modules after an import in a new process; nothing if this fails."""
-    if not modules:
-        return {}
-    with tempfile.TemporaryDirectory(prefix="fedsim-") as folder:
-        file = Path(folder, "values.json")  # the modules may print
-        task = json.dumps([list(map(str, sys.path)), sys.argv, list(modules), str(file)])
-        subprocess.run([sys.executable, "-P", "-c", _START], input=task.encode(), capture_output=True, check=False)
-        return dict(json.loads(file.read_text())) if file.exists() else {}
-
-
-def write_values(modules: Sequence[str], file: str) -> None:
-    """Import some modules, and write their values to a file. This runs in the new process."""
-    loaded = [import_module(name) for name in modules]
-    Path(file).write_text(json.dumps(dict(zip(modules, map(values_in, loaded), strict=True))))
+def _send_values(modules: Sequence[str], snapshot: Snapshot | None, shifts_clock: bool, pipe: Connection) -> None:
+    for stream in (1, 2):  # the user has seen what an import prints
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
+    adopt_snapshot(snapshot)
+    if shifts_clock:
+        shift_clock()
+    for name in modules:
+        with contextlib.suppress(Exception):  # the runs will report the error
+            import_module(name)
+    pipe.send({name: values_in(sys.modules[name]) for name in modules if name in sys.modules})
