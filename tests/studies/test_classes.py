@@ -86,7 +86,7 @@ def test_a_study_tunes_a_class_and_runs_it_again_when_it_changes(tmp_path):
     alone = fedsim.simulate(defined()(), fedsim.Quadratic(), stop=fedsim.Stop(rounds=3), clients=4, cohort=2)
     assert first.manifest["model_sha256"] == alone.manifest["model_sha256"]
     assert study(CELL).manifest == first.manifest
-    assert study(CELL.replace("0.5", "0.6")).manifest["model_sha256"] != alone.manifest["model_sha256"]
+    assert study(CELL.replace("SHIFT * x", "0.6 * x")).manifest["model_sha256"] != alone.manifest["model_sha256"]
 
 
 def test_spawned_processes_get_the_classes_and_give_the_hashes_of_a_single_run(tmp_path, monkeypatch):

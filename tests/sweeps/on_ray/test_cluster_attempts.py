@@ -269,14 +269,22 @@ def test_the_sweep_of_a_job_keeps_a_run_that_its_node_cannot_continue(ray, monke
     assert ray.rounds == []
 
 
-def test_a_node_names_the_values_that_differ_from_the_command(ray, caplog):
-    def on_another_node():
-        sys.modules["fated"].FACTOR = 2
-        import_module("fedsim.runs.provenance.code.module_values")._noted.clear()
+def test_another_value_on_a_node_stops_until_it_is_allowed_once(ray, monkeypatch):
+    execute, factors = node_run.execute, iter([2, 3, 3, 4])
 
-    ray.fates = [fate(LOST), fate(before=on_another_node)]
-    study()
-    assert "fated.FACTOR: other values on a node" in caplog.text
+    def on_another_node(*arguments):
+        with monkeypatch.context() as patch:
+            patch.setattr(sys.modules["fated"], "FACTOR", next(factors))
+            patch.setattr("fedsim.runs.provenance.code.module_values._noted", {})
+            return execute(*arguments)
+
+    monkeypatch.setattr(node_run, "execute", on_another_node)
+    with pytest.raises(fedsim.ConfigError, match=r"\(fated.FACTOR 1 -> 2\); give the nodes .* --allow-changes"):
+        study()
+    assert ray.rounds == []
+    study(allow_changes=True)
+    study("seed=0,1")
+    assert ray.rounds == ALL * 2
 
 
 def test_a_node_gets_the_arguments_and_the_order_of_the_import_folders(tmp_path, monkeypatch):
