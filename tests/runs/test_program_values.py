@@ -210,11 +210,11 @@ def test_given_definitions_have_their_values_and_reach_another_process(monkeypat
     assert found == {
         "__main__.ours": (
             (whole, CodeDigest(function).sha256),
-            ["numpy"],
+            ["builtins", "numpy"],
             {"__main__.V.path": text_hash("<module>/a")},
             "/project",
         ),
-        "__main__.load": ((whole, whole), ["numpy"], {}, "/project"),
+        "__main__.load": ((whole, whole), ["builtins", "numpy"], {}, "/project"),
     }
     with giving({}):
         receive(None)
@@ -324,6 +324,14 @@ def test_a_run_must_have_the_values_of_its_command(load):
         ["STAMP", "HOST", "NEW", "OLD"], "~"
     )
     assert command_of_run() is None
+
+
+def test_a_run_may_get_a_value_of_its_command_from_a_later_import(load):
+    module = load("A, CALLS = 1, 0")
+    module_values.imported_values()
+    module.A, module.CALLS = 2, 1
+    theirs = {"mine.A": "2", "mine.CALLS": "0"}
+    assert FixedValues({"mine": theirs}).of_run()["mine"] == theirs
 
 
 def test_a_command_has_the_values_of_the_import_and_a_run_from_python_the_present_ones(load):

@@ -298,6 +298,18 @@ def test_how_the_program_of_a_stored_run_differs():
         assert Difference(Run(None, {}, old | {"fedsim": release}), Ingredients({}, new | data)).inputs() == names
 
 
+def test_only_edits_that_the_folder_has_allowed_need_no_flag():
+    def is_allowed(statements, **more):
+        old = {"own_code": {"m.py": "1"}, "fedsim": fedsim.__version__, "traces": {"T": "1"}}
+        new = old | {"own_code": {"m.py": statements}} | more
+        return Difference(Run(Path("out/run"), {}, old), Ingredients({}, new)).only_allowed_edits
+
+    Path("out").mkdir()
+    Path("out/.fedsim-allowed.json").write_text('{"strings": [], "uncounted": [], "pairs": [["m.py", "1", "2"]]}')
+    assert [is_allowed(each) for each in "123"] == [False, True, False]
+    assert not any(is_allowed("2", **each) for each in ({"python": "4"}, {"traces": {"T": "2"}}, {"code_sha256": "c"}))
+
+
 def test_a_folder_of_the_servers_examples_counts_by_its_names_and_contents(monkeypatch):
     monkeypatch.setattr("fedsim.runs.provenance.named_files.server_source", lambda part: part.source)
 

@@ -46,7 +46,7 @@ class Ours(fedsim.Synchronous):
         return dict(code={code}, rate=args.rate, mode=len(args.mode))
 
     def aggregate(self, fed, replies):
-        assert (LOG, BEGAN, TIMER)
+        assert LOG and BEGAN and TIMER
         with open("rounds.txt", "a") as file:
             print(fed.rng("seed").integers(10**9), file=file)
         if os.path.exists("ctrl-c") and fed.round == 1:

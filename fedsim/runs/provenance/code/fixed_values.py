@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
 from fedsim.core.errors import FedsimError
-from fedsim.runs.provenance.code.module_values import ModuleValues, differences, imported_values
+from fedsim.runs.provenance.code.module_values import ModuleValues, differences, imported_values, values_in
 from fedsim.runs.provenance.code.plain_values import as_text
 from fedsim.runs.provenance.program import UNCOUNTED, named
 
@@ -58,6 +59,7 @@ class FixedValues:
             OtherValuesError: if one that counts is not the command's.
         """
         own = imported_values()
+        own |= {name: self._with_later_imports(name, own[name]) for name in own.keys() & self.modules.keys()}
         changes = [each for each in differences(self.modules, own) if each.name not in self.varying]
         unexpected = [each for each in changes if each.name not in self.of_nodes]
         if unexpected:
@@ -68,6 +70,13 @@ class FixedValues:
             names = (values | self.modules.get(module, {})).keys()
             marked[module] = values | dict.fromkeys(sorted(names & uncounted), UNCOUNTED)
         return marked
+
+    def _with_later_imports(self, module: str, noted: dict[str, str]) -> dict[str, str]:
+        """Return the values of a module. A later import may have assigned those that the command has."""
+        theirs = self.modules[module]
+        if noted == theirs:
+            return noted
+        return noted | dict(values_in(sys.modules[module]).items() & theirs.items())
 
 
 _OF_COMMAND: ContextVar[FixedValues | None] = ContextVar("values of the command", default=None)

@@ -43,12 +43,15 @@ def import_again(modules: Collection[str], subsets: Iterable[Collection[str]] = 
     own = {name: values for name, values in imported_values().items() if name in modules}
     if not any(own.values()):
         return Findings(set(), [])
-    trials = [_new_values(own, shifts_clock=True), *map(_new_values, subsets)]
-    if trials[0].keys() == own.keys() and not any(differences(each, own) for each in trials):
+    shifted = _new_values(own, shifts_clock=True)
+    alone = list(map(_new_values, subsets))
+    if shifted.keys() == own.keys() and not any(differences(each, own) for each in (shifted, *alone)):
         return Findings(set(), [])
-    # This import comes last. If a file was edited at any time, each trial agrees with it or with the loaded modules.
+    # A value varies if it differs from an earlier and from a later import. An edit of a file changes it only once.
     plain = _new_values(own)
-    varying = {name for each in trials for name in _differing(each, own) & _differing(each, plain)}
+    varying = _differing(own, shifted) & _differing(shifted, plain)
+    for each in alone:
+        varying |= _differing(own | shifted, each) & _differing(each, plain)
     others = _differing(plain, own) - varying
     if others:  # forks share the order of sets and the state of NumPy's generator
         varying |= others & _differing(plain, _new_values(own, start=start_new_python))
