@@ -26,7 +26,9 @@ AREAS = {
     "provenance": {
         "fedsim/core/user_code": "snapshot",
         "fedsim/runs/provenance": "changes identity ingredients named_files places record stored_files",
-        "fedsim/runs/provenance/code": "digest hashes imported_files module_values strategy_files",
+        "fedsim/runs/provenance/code": (
+            "digest fixed_values hashes imported_files module_values plain_values script_values strategy_files"
+        ),
         "fedsim/studies/reuse": "run_cache",
         "fedsim/sweeps/one_run": "inputs outdated",
     },

@@ -435,41 +435,80 @@ OTHER_EXAMPLES = f"its clients had other examples; {NEW_FILE}, and set problem.c
         (stored(PACKAGED), stored(seed=1), {}, ""),
         (stored(PACKAGED, {"data.size": 1}), stored({"labels_sha256": None}, seed=1), {}, ""),
         (stored(PACKAGED, {"data.mean": 1}), stored({"labels_sha256": None}, seed=1), {}, f"{SET}partition.seed=1"),
-        (stored(), stored(summary={TEST_CAVEAT: ""}), {"draws": False}, f"its run has started from such a model; {NEW_FILE}"),
-        (stored({}, NO_CLIENT_TEST), stored({TEST_CAVEAT: ""}), {}, f"its run has started from such a model; {NEW_FILE}"),
+        (
+            stored(),
+            stored(summary={TEST_CAVEAT: ""}),
+            {"draws": False},
+            f"its run has started from such a model; {NEW_FILE}",
+        ),
+        (
+            stored({}, NO_CLIENT_TEST),
+            stored({TEST_CAVEAT: ""}),
+            {},
+            f"its run has started from such a model; {NEW_FILE}",
+        ),
         (stored({}, NO_CLIENT_TEST), stored({TEST_CAVEAT: ""}, seed=1), {"draws": False}, ""),
         (stored({}, {"data.fold": 1}), stored(OTHER_DATA, {"data.folds": 5}), {}, f"{SET}data.fold=null data.folds=5"),
         (stored({}, NO_CLIENT_TEST), stored(OTHER_DATA), {"draws": False}, ""),
-        (stored({}, NO_CLIENT_TEST | {"data.hold_out": "a"}), stored(OTHER_DATA), {"draws": False}, f"{SET}data.hold_out=null"),
+        (
+            stored({}, NO_CLIENT_TEST | {"data.hold_out": "a"}),
+            stored(OTHER_DATA),
+            {"draws": False},
+            f"{SET}data.hold_out=null",
+        ),
         (
             stored({}, NO_CLIENT_TEST | {"data.hold_out": ["a", "b"]}),
-            stored(OTHER_DATA, {"data.hold_out": "a"}, sites={"natural_client": ["a", "c"]}), {"draws": False}, "",
+            stored(OTHER_DATA, {"data.hold_out": "a"}, sites={"natural_client": ["a", "c"]}),
+            {"draws": False},
+            "",
         ),
         (stored(), stored(OTHER_DATA), {"draws": False}, OTHER_EXAMPLES),
         (stored(), stored({}, {"partition": "shards"}), {}, f"{SET}partition=shards"),
-        (stored({}, {"partition.alpha": 1}), stored({}, {"partition.alpha": 2, "clients": 3}), {}, f"{SET}partition.alpha=2 clients=3"),
+        (
+            stored({}, {"partition.alpha": 1}),
+            stored({}, {"partition.alpha": 2, "clients": 3}),
+            {},
+            f"{SET}partition.alpha=2 clients=3",
+        ),
         (stored({}, {"partition._target_": "a", "partition.seed": 1}), stored({SPLIT_SEED: 1}), {}, ""),
         (stored({SPLIT_SEED: 2}), stored({}, {"partition.seed": 3}), {}, f"{SET}partition.seed=3"),
         (stored(), stored({}, {"problem.client_test": 0.3}), {}, ""),
         (stored(), stored({}, {"problem.client_test": 0.1}), {}, f"{SET}problem.client_test=0.1"),
         (stored(), stored({}, {"problem.client_test": None}), {}, f"{SET}problem.client_test=null"),
         (stored({BY_EXAMPLE: True}), stored({}, {"problem.client_test": 0.3}), {}, f"{SET}problem.client_test=0.3"),
-        (stored({}, {"data.group": "g"}), stored({}, {"data.group": "g", "problem.client_test": 0.3}), {}, f"{SET}problem.client_test=0.3"),
+        (
+            stored({}, {"data.group": "g"}),
+            stored({}, {"data.group": "g", "problem.client_test": 0.3}),
+            {},
+            f"{SET}problem.client_test=0.3",
+        ),
         (stored({BY_EXAMPLE: True}), stored({BY_EXAMPLE: True}), {}, ""),
         (stored({BY_EXAMPLE: True}), stored(), {}, OTHER_EXAMPLES),
         (stored(), stored({UNSOUND: "why"}), {}, OTHER_EXAMPLES),
         (stored(), stored(at_sites=True), {}, OTHER_EXAMPLES),
-        (stored(), stored(VALIDATES), {}, "only one of the runs validates at the server; give both the same problem.client_validation, such as 0.1"),
+        (
+            stored(),
+            stored(VALIDATES),
+            {},
+            "only one of the runs validates at the server; give both the same problem.client_validation, such as 0.1",
+        ),
         (stored(VALIDATES), stored(), {}, ""),
         (stored(VALIDATES), stored(VALIDATES), {}, ""),
         (stored(), stored({DRAWN_NUMBERS: True}, clients={"natural_client": ["a", "b"]}), {}, ""),
-        (stored(), stored({DRAWN_NUMBERS: True}), {}, f"its sites had other numbers; {NEW_FILE}, and set problem.client_test=0"),
+        (
+            stored(),
+            stored({DRAWN_NUMBERS: True}),
+            {},
+            f"its sites had other numbers; {NEW_FILE}, and set problem.client_test=0",
+        ),
         (stored(), stored(OTHER_DATA, at_sites=True), {"at_sites": True}, ""),
         (stored(), stored(OTHER_DATA, at_sites=True), {"clock": "wall"}, ""),
         (stored(), stored(), {"clock": "wall"}, ""),
         (stored(), stored(OTHER_DATA), {"at_sites": True}, f"its run had other data; {NEW_FILE}"),
         (
-            stored(), stored(), {"at_sites": True},
+            stored(),
+            stored(),
+            {"at_sites": True},
             "its run held no rows out at the sites; give each site a test file with new rows, and set "
             "problem.client_test=0 client_eval_every=1",
         ),
@@ -477,9 +516,14 @@ OTHER_EXAMPLES = f"its clients had other examples; {NEW_FILE}, and set problem.c
         (stored({}, {"data.time": "t"}), stored(), {"at_sites": True}, ""),
         (stored(), stored(seed=1, at_sites=True), {"at_sites": True}, f"{SET}seed=1"),
         (stored({SPLIT_SEED: 2}), stored({SPLIT_SEED: 2}, seed=1, at_sites=True), {"at_sites": True}, ""),
-        (stored(), stored({}, {"problem.client_test": 0.1}, at_sites=True), {"at_sites": True}, f"{SET}problem.client_test=0.1"),
+        (
+            stored(),
+            stored({}, {"problem.client_test": 0.1}, at_sites=True),
+            {"at_sites": True},
+            f"{SET}problem.client_test=0.1",
+        ),
     ],
-)  # fmt: skip
+)
 def test_why_an_initial_model_may_have_seen_the_test_rows(now, before, surroundings, reason, monkeypatch):
     monkeypatch.setattr(initial_tests, "is_evaluated_at_sites", lambda run: run.at_sites)
     given = {"draws": True, "at_sites": False, "clock": "virtual"} | surroundings
@@ -495,10 +539,15 @@ def test_why_an_initial_model_may_have_seen_the_test_rows(now, before, surroundi
 @pytest.mark.parametrize(
     ("change", "is_kept"),
     [
-        ({}, True), ({"partition.seed": 1}, True), ({"partition.seed": 0}, False), ({"clients": 5}, False),
-        ({"partition.alpha": 2}, False), ({"partition._target_": "a.b.Iid"}, False), ({"problem.validation": 0.2}, False),
+        ({}, True),
+        ({"partition.seed": 1}, True),
+        ({"partition.seed": 0}, False),
+        ({"clients": 5}, False),
+        ({"partition.alpha": 2}, False),
+        ({"partition._target_": "a.b.Iid"}, False),
+        ({"problem.validation": 0.2}, False),
     ],
-)  # fmt: skip
+)
 def test_a_split_is_kept_if_only_its_seed_differs(change, is_kept, monkeypatch):
     settings = {"partition._target_": "a.b.Dirichlet", "partition.alpha": 1, "clients": 4, "problem.validation": 0.1}
     monkeypatch.setattr(initial_tests, "_run_of", lambda initial: initial)

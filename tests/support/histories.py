@@ -152,7 +152,7 @@ class Consent:
 
 
 def check_history(project: Project, seed: int, steps: int) -> Counter[str]:
-    """Edit and start a project at random, fail on a mixed result, a false stop or a needless repeat, and count events."""
+    """Edit and start a project at random, and count the events. Fail on a mix, a false stop or a needless repeat."""
     generator, consent, events = random.Random(seed), Consent(), Counter[str]()
     moved: list[set[tuple[str, float]]] = []  # what the runs have used that a study is repeating
     for step in range(steps):
@@ -175,10 +175,10 @@ def check_history(project: Project, seed: int, steps: int) -> Counter[str]:
             except KeyboardInterrupt:
                 event = "Ctrl-C"
             except fedsim.ConfigError as error:
-                assert not answer, error
-                assert not project.trained(), error
-                assert _times(project) == times, error
-                events[_why_stopped(project, lacking, consent, str(error))] += 1
+                event = _why_stopped(project, lacking, consent, str(error))
+            if event.startswith("stop"):
+                assert (answer, project.trained(), _times(project)) == ("", [], times)
+                events[event] += 1
                 continue
             events.update([event, answer or "no flag"])
             if is_dry:

@@ -102,7 +102,7 @@ class ValueFinder:
         value, kind = entry.value, type(entry.value)  # `isinstance` would see through a proxy
         if issubclass(kind, type):
             if self._with_definitions and is_users(value):
-                return vars(value)
+                return dict(vars(value))
             return {}
         if kind in _FUNCTIONS:
             # Not those in a registry, whose content depends on the modules that a process has imported.
