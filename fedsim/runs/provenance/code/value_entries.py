@@ -25,7 +25,7 @@ def value_entries(files: Mapping[str, PurePath], given: Mapping[str, Definition]
     """
     loaded = loaded_modules()
     modules = {file: loaded[path] for file, each in files.items() if (path := os.path.abspath(each)) in loaded}
-    found: dict[str, tuple[Mapping[str, str], str | None]] = {}
+    found: dict[str, tuple[Mapping[str, str], str | None]]
     flags: set[str] = set()
     if is_command:
         command = command_of_run()
