@@ -9,6 +9,7 @@ from fedsim.configuration.folders import with_callers_folder
 from fedsim.core.checks import check_bool, check_optional_int
 from fedsim.core.errors import ConfigError
 from fedsim.core.messages.shell import quoted
+from fedsim.core.process.processes import without_main_script
 from fedsim.report.computed.run_metrics import how_diverged
 from fedsim.runs import load, load_all, print_warning
 from fedsim.runs.estimates.forecast import Forecast
@@ -19,7 +20,6 @@ from fedsim.studies.advice import OF_SWEEP, python_forms_in_errors
 from fedsim.studies.classes import with_classes
 from fedsim.studies.definition.values import plain, value_text
 from fedsim.sweeps.command import dry_sweep, run_sweep
-from fedsim.sweeps.forking.processes import without_main_script
 from fedsim.tables import RunList
 
 
@@ -52,8 +52,8 @@ def sweep(
             must be inside one. A value may be a class or function, also one of a notebook: ``{"strategy": Mine}``.
             ``data`` may be a :class:`~fedsim.Dataset`.
         jobs: number of runs at a time; default: one per core.
-        allow_changes: keep the runs of another program: other code, other values in your modules, or another release
-            of fedsim. Also continue stopped runs although versions of libraries have changed.
+        allow_changes: keep the runs of another program: other code, other values, or another release of fedsim.
+            Also continue stopped runs although versions of libraries have changed.
         redo: set aside the runs of another program or of other data, and make them again.
         dry_run: check the settings, print which runs would be made and why, and return this. Nothing is changed.
         estimate: a dry run that also makes short pilots, and prints what the runs would cost. The result has their
