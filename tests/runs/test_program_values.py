@@ -394,9 +394,9 @@ def test_an_edit_at_any_time_is_no_stamp(load, monkeypatch, imports_before_the_e
     load("A, STAMP, ORDER, SHARED = 1, 0, 0, 0")
     calls = []
 
-    def new_values(modules, shifts_clock=False, start=None):
+    def new_values(modules, shifts_clock=False):
         calls.append(modules)
-        order = 2 if start is second_import.start_new_python else 1
+        order = len(calls)  # of a set, which is new in each process
         values = 1 + (len(calls) > imports_before_the_edit), int(shifts_clock), order, int(modules == ["subset"])
         return {
             "mine": {f"mine.{name}": str(n) for name, n in zip(["A", "STAMP", "ORDER", "SHARED"], values, strict=True)}

@@ -1,18 +1,18 @@
-"""Imports the user's modules once more, in a process like that of a run, to learn what their values depend on."""
+"""Imports the user's modules once more, in a new Python, to learn what their values depend on."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-from fedsim.core.process.processes import Process, start_new_python, start_process, without_main_script
+from fedsim.core.process.processes import start_new_python, without_main_script
 from fedsim.core.user_code.snapshot import Snapshot, adopt_snapshot, current_snapshot
 from fedsim.runs.provenance.code.module_values import ModuleValues, differences, imported_values, values_in
 from fedsim.runs.provenance.code.shifted_clock import shift_clock
@@ -52,9 +52,6 @@ def import_again(modules: Collection[str], subsets: Iterable[Collection[str]] = 
     varying = _differing(own, shifted) & _differing(shifted, plain)
     for each in alone:
         varying |= _differing(own | shifted, each) & _differing(each, plain)
-    others = _differing(plain, own) - varying
-    if others:  # forks share the order of sets and the state of NumPy's generator
-        varying |= others & _differing(plain, _new_values(own, start=start_new_python))
     changed = [each for each in differences(plain, own) if each.name not in varying]
     return Findings(varying, changed, has_failed=plain.keys() != own.keys())
 
@@ -73,14 +70,15 @@ def _differing(first: ModuleValues, second: ModuleValues) -> set[str]:
     return {each.name for each in differences(first, second)}
 
 
-def _new_values(
-    modules: Collection[str], shifts_clock: bool = False, start: Callable[..., Process] = start_process
-) -> ModuleValues:
-    """Return the values of those modules that a new process can import."""
+def _new_values(modules: Collection[str], shifts_clock: bool = False) -> ModuleValues:
+    """Return the values of those modules that a new process can import.
+
+    Forks would be quicker, but they share the order of sets, which would then look like an edit.
+    """
     ours, theirs = Pipe(duplex=False)
     with ours:
         with theirs, without_main_script():
-            process = start(partial(_send_values, list(modules), current_snapshot(), shifts_clock), [theirs])
+            process = start_new_python(partial(_send_values, list(modules), current_snapshot(), shifts_clock), [theirs])
         try:
             return dict(ours.recv())
         except EOFError:
