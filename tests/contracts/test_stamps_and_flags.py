@@ -118,3 +118,15 @@ def test_the_runs_of_a_script_are_neither_lost_nor_mixed_after_an_upgrade(comman
     project.program["rate"] = 1.0
     assert project.start("--allow-changes", seeds=2) == ROUNDS
     assert [len(runs) for runs in make_report("out", warn=lambda _: None).comparison.groups.values()] == [2]
+
+
+@pytest.mark.parametrize("command", ["sweep", "study"])
+def test_an_allowed_change_of_a_script_after_an_upgrade_allows_no_later_one(command):
+    project = Project("notebook", command)
+    project.start()
+    as_release_14("out")
+    project.program["rate"] = 0.5
+    assert project.start("--allow-changes") == project.start("--jobs=2") == 0
+    project.program["rate"] = 0.25
+    with pytest.raises(fedsim.ConfigError, match=r"the code of __main__\.Ours"):
+        project.start(seeds=2)

@@ -291,7 +291,11 @@ def test_how_the_program_of_a_stored_run_differs():
     assert values == [("number", "m.a", "1", "2"), ("number", "m.b", "unset", "1")]
     assert program(old, new, {}) == [first, second, file, values[0]]
     upgrade = ("release", "fedsim", "0.1", fedsim.__version__)
-    assert program(old | {"fedsim": "0.1"}, new) == [upgrade, first, second, file, values[0]]
+    upgraded = program(old | {"fedsim": "0.1"}, new)
+    with_values = upgraded.pop(3)  # the stored run has no record of the values that C reads
+    assert upgraded == [upgrade, first, second, file, values[0]]
+    assert with_values[:3] == first[:3]
+    assert with_values.now != first.now
     assert program(old | {"begun_by": "0.1"}, old) == [upgrade]
     data = {"data_sha256": "d", "data_depends_on_seed": False}
     for release, names in ((fedsim.__version__, ["__main__.C", "m.py", "t.csv"]), ("0.1", ["m.py", "t.csv"])):

@@ -120,6 +120,12 @@ def shared_values(identities: Sequence[Identity]) -> list[dict[str, str]]:
     return [{name: value for name, value in own.items() if name not in uncounted} for own in found]
 
 
+def values_of(identity: Identity, definition: str) -> dict[str, str]:
+    """Return the values that count among those of one definition of a script."""
+    own = {key: {definition: entry_of(entry_of(identity, key), definition)} for key in (VALUES, TEXT_HASHES)}
+    return shared_values([{**identity, **own}])[0]
+
+
 def _add_values(values: dict[str, str], more: Mapping[str, str]) -> None:
     """Add the values of a file or definition. The closures of two definitions may have a name for different values."""
     for name, value in more.items():
