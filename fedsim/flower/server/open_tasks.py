@@ -31,7 +31,7 @@ class OpenTasks:
         self._assumed_expiry = read_clock()
         """The expiry for nodes without a file. A run without records may have sent a task just before its resume."""
         has_records = self._folder is not None and self._folder.is_dir()
-        if config.resume and not has_records and "nodes" not in config.launch:  # --local starts new nodes
+        if config.resume and not has_records and not config.is_local:
             self._assumed_expiry += self._ttl
 
     def add(self, node: int, client: int) -> None:
