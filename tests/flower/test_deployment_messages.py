@@ -54,7 +54,7 @@ def test_the_new_nodes_of_a_local_resume_are_no_news(launch, is_told, tmp_path, 
     grid.restart()
     grid.nodes = {node + 100: each for node, each in grid.nodes.items()}
     grid.run_config = replace(config, resume=True).run_config()
-    assert deployed(grid).summary["rounds"] == 2
+    assert deployed(grid).metrics["round"].iloc[-1] == 2
     assert ("now runs on a different node" in caplog.text) == is_told
 
 
