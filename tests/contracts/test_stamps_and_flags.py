@@ -130,3 +130,14 @@ def test_an_allowed_change_of_a_script_after_an_upgrade_allows_no_later_one(comm
     project.program["rate"] = 0.25
     with pytest.raises(fedsim.ConfigError, match=r"the code of __main__\.Ours"):
         project.start(seeds=2)
+
+
+@pytest.mark.parametrize("command", ["sweep", "study"])
+def test_redo_withdraws_an_allowed_change(command):
+    project = Project("notebook", command)
+    project.start()
+    project.program["rate"] = 0.5
+    assert (project.start("--allow-changes"), project.start("--redo")) == (0, ROUNDS)
+    project.program["rate"] = 1.0
+    with pytest.raises(fedsim.ConfigError, match=r"args\.rate 0\.5 -> 1\.0"):
+        project.start(seeds=2)

@@ -190,6 +190,8 @@ def check_history(project: Project, seed: int, steps: int) -> Counter[str]:
                 consent.pairs.update(*(each for _, each in before.values()))
                 consent.pairs.update(*(each for each in after.values() if any(_used(each) <= one for one in moved)))
                 consent.has_stamp |= bool(before) and project.kind == "script"
+            elif answer == "--redo":
+                consent.pairs = {each for each in consent.pairs if each[0] == "mode"}
             elif project.command == "study" and not answer:
                 moved += [
                     _used(each) | _present(project) for _, each in before.values() if "code" in consent.lacking(each)

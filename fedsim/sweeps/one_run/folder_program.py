@@ -167,7 +167,8 @@ class FolderProgram:
         """
         found = self._obstacles(changes, trains)
         if self.redo:
-            self.allow([])  # saves the names of the values that do not count
+            self._allowed.pairs.clear()  # the user now says that these changes matter, also if they come again
+            self.allow([])  # saves this, and the names of the values that do not count
             return {run: [each.name for each in own] for run, own in found.items()}
         everything = [each for own in found.values() for each in own]
         if found and not self.allow_changes:
