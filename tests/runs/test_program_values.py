@@ -500,3 +500,13 @@ def test_the_code_that_runs_share():
     old.manifest["own_statements"].clear()
     assert program.shared_code([old, run(a="1x"), run(a="1old")]) == [{"a.py": "1"}, {"a.py": "1"}, {"a.py": "1old"}]
     assert program.release_of({"fedsim": "2"}) == "2"
+
+
+def test_an_assignment_between_two_calls_does_not_bring_in_what_the_first_call_has_changed(load):
+    module = load("A, CALLS = 1, 0")
+    with module_values.called_by_script():
+        module_values.imported_values()
+        module.CALLS = 5
+    module.A = 2
+    with module_values.called_by_script():
+        assert module_values.imported_values()["mine"] == {"mine.A": "2", "mine.CALLS": "0"}

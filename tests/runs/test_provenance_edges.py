@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import importlib
+import math
 import sys
-from types import SimpleNamespace
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
+import pytest
 import torch
 
 import fedsim
+from fedsim.core.records.release_keys import SCRIPTS
+from fedsim.data.files import NpzFile
+from fedsim.local_rules import SAM
+from fedsim.problems.convex import Quadratic
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
 from fedsim.runs import Run
 from fedsim.runs.provenance import identity
+from fedsim.runs.provenance.added_settings import Completer
 from fedsim.runs.provenance.code.digest import Digest
+from fedsim.runs.provenance.code.hashes import code_entries
+from fedsim.runs.provenance.code.plain_values import ValueFinder
 from fedsim.runs.provenance.code.stale_modules import imported_paths, one_version, renew_if_stale
 from fedsim.runs.provenance.code.strategy_files import present_strategy
 from fedsim.runs.provenance.ingredients import Difference, Ingredients
+from fedsim.runs.provenance.record import source_settings
+from fedsim.strategies.centralized import Centralized
+from fedsim.strategies.fedavg import FedAvg
 
 
 def test_arrays_with_equal_bytes_differ_by_type_and_shape():
@@ -59,3 +72,52 @@ def test_each_module_that_imports_an_edited_one_is_imported_anew_for_a_command(t
     finally:
         for name in texts:
             sys.modules.pop(name, None)
+
+
+def test_a_default_that_json_lacks_is_compared_by_its_text():
+    section = {"_target_": "mine.Ours", "path": Path("a"), "limit": math.inf}
+    complete = Completer([({"strategy": section}, {"strategy": {"path": "a", "limit": "Infinity"}})])
+    assert complete({"strategy": {"_target_": "mine.Ours"}}) == {"strategy": section}
+
+
+def test_examples_are_no_settings_of_their_data_set():
+    x, y = torch.zeros(4, 2), torch.tensor([0, 1, 0, 1])
+    assert source_settings(fedsim.Dataset(x, y, x, y, classes=2)).keys() == {"_target_"}
+    assert source_settings(NpzFile("a.npz"))["path"] == "a.npz"
+
+
+@pytest.mark.parametrize(
+    ("strategy", "local", "reference", "gradients"),
+    [(FedAvg, fedsim.LocalSGD, None, 1), (FedAvg, SAM, None, 2), (Centralized, fedsim.LocalSGD, "pooled", 1)],
+)
+def test_a_manifest_has_the_traits_of_its_method(strategy, local, reference, gradients):
+    settings = {"problem": Quadratic(), "clients": 2, "cohort": 2, "stop": fedsim.Stop(rounds=1)}
+    manifest = fedsim.simulate(strategy(local=local(steps=1)), **settings).manifest
+    traits = [manifest[key] for key in ("method", "reference", "gradients_per_step", "known_solution")]
+    assert traits == [strategy.__name__, reference, gradients, True]
+    assert "counts_passes" not in manifest
+
+
+def test_an_identity_tells_the_script_from_its_modules(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    classes = []
+    for name in ("__main__", "of_script"):
+        module = ModuleType(name)
+        module.__file__ = str(tmp_path / f"{name.strip('_')}.py")
+        Path(module.__file__).write_text("class Ours: pass")
+        monkeypatch.setitem(sys.modules, name, module)
+        exec(compile("class Ours: pass", module.__file__, "exec"), vars(module))
+        classes.append(module.Ours)
+    entries = code_entries({}, [each() for each in classes])
+    assert (sorted(entries["own_code"]), entries[SCRIPTS]) == (["main.py", "of_script.py"], ["main.py"])
+
+
+def test_values_are_found_in_eight_mappings_or_two_objects_within_each_other():
+    def is_found(*kinds):
+        value = 1
+        for kind in kinds:
+            value = kind(inner=value)
+        return bool(ValueFinder(with_definitions=False).leaves("config", value))
+
+    assert (is_found(*[dict] * 8), is_found(*[dict] * 9)) == (True, False)
+    assert (is_found(*[SimpleNamespace] * 2), is_found(*[SimpleNamespace] * 3)) == (True, False)
