@@ -14,7 +14,7 @@ import torch
 
 import fedsim
 from fedsim.core.records.release_keys import SCRIPTS
-from fedsim.data.files import NpzFile
+from fedsim.data.packaged import Digits
 from fedsim.local_rules import SAM
 from fedsim.problems.convex import Quadratic
 from fedsim.problems.torch_modules.frozen import FROZEN_HASH
@@ -83,7 +83,7 @@ def test_a_default_that_json_lacks_is_compared_by_its_text():
 def test_examples_are_no_settings_of_their_data_set():
     x, y = torch.zeros(4, 2), torch.tensor([0, 1, 0, 1])
     assert source_settings(fedsim.Dataset(x, y, x, y, classes=2)).keys() == {"_target_"}
-    assert source_settings(NpzFile("a.npz"))["path"] == "a.npz"
+    assert source_settings(Digits())["_target_"] == "fedsim.data.packaged.Digits"
 
 
 @pytest.mark.parametrize(
