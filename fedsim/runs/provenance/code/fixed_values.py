@@ -41,7 +41,7 @@ class FixedValues:
     def note_call(self, *, is_dry: bool, estimate: bool, jobs: int | None, seeds: Sequence[Any], out: Any) -> None:
         """Keep the arguments that only steer fedsim."""
         self.steering = {"dry_run": [is_dry], "estimate": [estimate], "jobs": [jobs], "out": [out]}
-        if estimate:  # it makes a dry run, whatever that argument is
+        if estimate:  # an estimate is a dry run even with `dry_run=False`
             self.steering["dry_run"].append(False)
         self.steering["seeds"] = [list(seeds), tuple(seeds), ",".join(map(str, seeds))]
         if list(seeds) == list(range(len(seeds))):

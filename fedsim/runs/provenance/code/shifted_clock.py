@@ -1,4 +1,4 @@
-"""Sets Python's clock back for the rest of a process, so that whatever follows from it gets another value."""
+"""Sets Python's clock back for the rest of a process, so that time stamps get other values."""
 
 from __future__ import annotations
 
