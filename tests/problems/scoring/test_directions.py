@@ -225,7 +225,7 @@ def test_a_report_of_new_runs_needs_the_direction(tmp_path: Path, capsys: pytest
 
 
 def test_the_manual_lists_the_words() -> None:
-    page = Path(fedsim.__file__).parents[1] / "docs/reference/metrics.md"
+    page = Path(fedsim.__file__).parents[1] / "docs/how-to/metrics.md"
     rows = [line for line in page.read_text().splitlines() if line.startswith(("| larger |", "| smaller |"))]
     assert [set(row.split("`")[1::2]) for row in rows] == [RISING, FALLING]
 
