@@ -25,7 +25,7 @@ OF_TORCH = {
     "torch.utils": "_contextlib",
     "torch.utils._python_dispatch": "TorchDispatchMode",
     "torch.utils._python_dispatch.TorchDispatchMode": "_should_skip_dynamo",
-    "torch.utils._pytree": "tree_leaves tree_map tree_map_only",
+    "torch.utils._pytree": "register_pytree_node tree_iter tree_leaves tree_map tree_map_only",
 }
 
 OF_RAY = {

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import register_pytree_node, tree_iter, tree_map
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.tensors import device_copies
@@ -40,56 +41,77 @@ class Inputs:
         return inputs
 
 
+register_pytree_node(Inputs, lambda inputs: ([inputs.args, dict(inputs.kwargs)], None), lambda parts, _: Inputs(*parts))
+
+# The functions below leave the containers to torch's pytree. It enters only the exact classes that are registered, so
+# they pass it the content of other mappings, such as a user's subclass of dict.
+
+
 def moved(value: Any, device: torch.device) -> Any:
     """Return the inputs of a module on a device: tensors, objects with a method ``to``, and containers of these.
 
     Copies to a GPU do not wait for it, so that the next batch is read while the GPU computes.
     """
-    if isinstance(value, Tensor):
-        return device_copies.moved(value, device)
-    if isinstance(value, Inputs):
-        return Inputs(moved(value.args, device), moved(dict(value.kwargs), device))
-    if isinstance(value, dict):
-        return {key: moved(each, device) for key, each in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(moved(each, device) for each in value)
-    if callable(getattr(value, "to", None)):
-        other = copy.copy(value)  # BatchEncoding and graphs move themselves in place, and the data may keep them
+
+    def move(leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):
+            return device_copies.moved(leaf, device)
+        if isinstance(leaf, dict):
+            return moved(dict(leaf), device)
+        if not _moves_itself(leaf):
+            return leaf
+        other = copy.copy(leaf)  # BatchEncoding and graphs move themselves in place, and the data may keep them
         result = other.to(device)
         return other if result is None else result
-    if isinstance(value, tuple) and hasattr(value, "_make"):
-        return value._make(moved(each, device) for each in value)
-    return value
+
+    if isinstance(value, Tensor):
+        return device_copies.moved(value, device)
+    return tree_map(move, value, is_leaf=_moves_itself)
+
+
+def _moves_itself(value: Any) -> bool:
+    """A ``PackedSequence`` is a named tuple, but its own ``to`` leaves the lengths in main memory."""
+    return callable(getattr(value, "to", None)) and not isinstance(value, Inputs)
 
 
 def map_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
     """Return ``value`` with each tensor changed, also within :class:`Inputs`, dictionaries, lists and tuples."""
+
+    def change_leaf(leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):
+            return change(leaf)
+        if isinstance(leaf, dict):
+            return map_tensors(dict(leaf), change)
+        return leaf
+
     if isinstance(value, Tensor):
         return change(value)
-    if isinstance(value, Inputs):
-        return Inputs(map_tensors(value.args, change), map_tensors(dict(value.kwargs), change))
-    if isinstance(value, dict):
-        return {name: map_tensors(each, change) for name, each in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map_tensors(each, change) for each in value)
-    return value
+    # A named tuple stays whole: the tensors of a PackedSequence, for example, must fit each other.
+    return tree_map(change_leaf, value, is_leaf=lambda each: type(each) not in (Inputs, dict, list, tuple))
 
 
 def copied(value: Any) -> Any:
     """Return a copy of inputs or targets, for user code that may change them in place."""
     if isinstance(value, Tensor):
         return _copy(value)
-    if isinstance(value, Inputs):
-        return Inputs(copied(value.args), copied(dict(value.kwargs)))
-    if isinstance(value, (dict, UserDict)):  # such as BatchEncoding
-        other = copy.copy(value)
-        other.update({name: copied(each) for name, each in value.items()})
+    return tree_map(_copied_leaf, value, is_leaf=_is_own_mapping)
+
+
+def _is_own_mapping(value: Any) -> bool:
+    """Return whether a value is a mapping that may have attributes beside its items, as ``BatchEncoding`` does."""
+    return isinstance(value, (dict, UserDict)) and type(value) is not dict
+
+
+def _copied_leaf(leaf: Any) -> Any:
+    if isinstance(leaf, Tensor):
+        return _copy(leaf)
+    if _is_own_mapping(leaf):
+        other = copy.copy(leaf)
+        other.update(copied(dict(leaf)))
         return other
-    if type(value) in (list, tuple):
-        return type(value)(map(copied, value))
-    if isinstance(value, tuple) and hasattr(value, "_make"):
-        return value._make(map(copied, value))
-    return value.clone() if callable(getattr(value, "clone", None)) else value  # graphs have this method
+    if callable(getattr(leaf, "clone", None)):  # graphs have this method
+        return leaf.clone()
+    return leaf
 
 
 def _copy(tensor: Tensor) -> Tensor:
@@ -106,14 +128,14 @@ def plain(tensor: Tensor) -> Tensor:
 
 
 def tensors_in(value: Any) -> Iterator[Tensor]:
-    """The tensors in a value, also those within :class:`Inputs`, mappings, lists and tuples."""
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, Inputs):
-        yield from tensors_in((value.args, value.kwargs))
-    elif isinstance(value, (Mapping, list, tuple)):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from tensors_in(each)
+    """Yield the tensors in a value, also those within :class:`Inputs`, mappings, lists and tuples."""
+    for leaf in tree_iter(value):
+        if isinstance(leaf, Tensor):
+            yield leaf
+        elif isinstance(leaf, Mapping):
+            yield from tensors_in(list(leaf.values()))
+        elif isinstance(leaf, (list, tuple)):
+            yield from tensors_in(list(leaf))
 
 
 def inputs_and_target(item: Any, label: str | None = None) -> tuple[Inputs, Any]:
