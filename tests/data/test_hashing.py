@@ -72,3 +72,11 @@ def test_the_unordered_hash_keeps_each_example_with_its_label_and_its_part() -> 
     assert of(y) == content_sha256(np.array(sums, np.uint32))
     with pytest.raises(ValueError, match="zip"):
         unordered_sha256([x, x], [y])
+
+
+@pytest.mark.parametrize("column", [lambda rows: np.array(rows, object), pd.DataFrame, lambda rows: pd.Series(rows[0])])
+def test_the_texts_of_each_of_several_arrays_count(column):
+    """The rows of such arrays exist only while they are read, and later ones get the ids of earlier ones."""
+    rows = [["a", "b"], ["c", "d"]]
+    hashes = {content_sha256(*[column(rows) for _ in range(5)], column([[last, "b"], ["c", "d"]])) for last in "xyz"}
+    assert len(hashes) == 3

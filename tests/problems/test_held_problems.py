@@ -34,7 +34,7 @@ class Net(nn.Module):
 def hashed(model: object, x: Tensor = X) -> str:
     problem = fedsim.Classification((x, Y), model, Iid())
     problem.prepare(2, Randomness(0))
-    assert set(_parts(problem, [])[::2]) <= set(HASHED.split())  # a new attribute belongs into `_hashed`
+    assert set(_parts(problem)[::2]) <= set(HASHED.split())  # a new attribute belongs into `_hashed`
     before = fedsim.content_sha256(problem)
     problem._evaluate_with(InlinePool()._assistance())
     assert fedsim.content_sha256(problem) == before
