@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import PurePath
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -38,6 +39,7 @@ from fedsim.core.tensors.thread_generator import (
     own_generator,
     without_checkpoints,
 )
+from fedsim.core.user_code.walking import each_once
 from fedsim.core.vectors import Layout, same_values
 from fedsim.optimizers import TorchOptimizer
 from fedsim.problems import Problem
@@ -79,21 +81,37 @@ def threaded_trainer(
     return ThreadedTrainer(trainer, make, problem, jobs, threads, is_thread_safe)
 
 
-def _is_plain(value: object, depth: int = 0) -> bool:
-    """Return whether a value consists of numbers and objects of fedsim, without modules, problems and caches."""
-    if value is None or isinstance(value, (int, float, str, PurePath, Tensor, np.ndarray, np.generic, torch.dtype)):
+_VALUES = (NoneType, int, float, str, PurePath, Tensor, np.ndarray, np.generic, torch.dtype)
+
+
+def _is_plain(rule: LocalSGD) -> bool:
+    """Return whether a rule consists of numbers and objects of fedsim, without modules, problems and caches."""
+    return all(map(_can_be_shared, each_once([rule], _parts)))
+
+
+def _can_be_shared(value: object) -> bool:
+    """Return whether threads can share a value, provided that they can share its parts."""
+    if isinstance(value, (*_VALUES, tuple, list)):
         return True
-    if isinstance(value, (tuple, list)):
-        return all(_is_plain(each, depth) for each in value)
     packages = {kind.__module__.partition(".")[0] for kind in type(value).__mro__}
     is_own = "fedsim" in packages and packages <= {"fedsim", "builtins", "abc", "typing"}
-    if not is_own or isinstance(value, (nn.Module, Problem)) or depth > 4 or not hasattr(value, "__dict__"):
+    if not is_own or isinstance(value, (nn.Module, Problem)) or not hasattr(value, "__dict__"):
         return False
-    if isinstance(value, PrivateSteps):  # what it caches, or a layout does, depends on no task
-        return _is_plain(value.privacy)
     if isinstance(value, TorchOptimizer):
-        return value.make in torch_optimizers().values() and _is_plain(list(value._arguments().values()))
-    return isinstance(value, Layout) or all(_is_plain(each, depth + 1) for each in vars(value).values())
+        return value.make in torch_optimizers().values()
+    return True
+
+
+def _parts(value: object) -> Iterable[object]:
+    if isinstance(value, (*_VALUES, Layout)):  # what a layout caches depends on no task
+        return ()
+    if isinstance(value, (tuple, list)):
+        return value
+    if isinstance(value, PrivateSteps):  # nor does what this object caches
+        return [value.privacy]
+    if isinstance(value, TorchOptimizer):
+        return value._arguments().values()
+    return vars(value).values()
 
 
 class ThreadedTrainer(Trainer):

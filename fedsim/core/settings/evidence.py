@@ -11,13 +11,12 @@ import functools
 import inspect
 import sys
 from argparse import Namespace
-from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
@@ -36,6 +35,7 @@ from fedsim.core.settings.descriptions import (
 )
 from fedsim.core.settings.text_hashes import text_hash
 from fedsim.core.user_code.introspection import attributes_of, global_names, is_output, is_users
+from fedsim.core.user_code.walking import Walk
 
 DEEPEST, MOST = 5, 1000
 """The levels of objects, and the number of values, that one call reads."""
@@ -44,6 +44,15 @@ _ADDED_NAMES = ("_target_", "_code_")
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 _UNREAD = (sys.stdlib_module_names - {"argparse", "types", "collections"}) | {"fedsim", "torch", "numpy", "pandas"}
 """Packages whose objects have data or a state, and no options of the user."""
+
+
+class _Entry(NamedTuple):
+    """A value under its dotted key. It ``is_given`` if it is an argument, or within a list or dictionary that is."""
+
+    key: str
+    value: Any
+    depth: int
+    is_given: bool
 
 
 def evidence_in(
@@ -59,36 +68,59 @@ def evidence_in(
         given: the keys of the roots that are arguments. Their strings stay, also within lists and dictionaries.
     """
     found: dict[str, Any] = {}
-    seen = {id(each): each for each in skipped}
-    waiting, room = deque((key, each, 0, key in given) for key, each in roots.items()), MOST
-    while waiting:
-        key, value, depth, is_given = waiting.popleft()
+    walk = Walk(
+        (_Entry(key, each, 0, key in given) for key, each in roots.items()), nearest_first=True, skipped=skipped
+    )
+    room = MOST
+    for entry in walk:
+        key, value, depth, _ = entry
         with contextlib.suppress(Exception):  # a user's object may raise anything, and must still be usable
             if sizes is not None and isinstance(value, (dict, list)):
                 sizes[key] = len(value)
-            if is_clock_reading(value):
-                continue
-            is_object = isinstance(value, tuple) and hasattr(value, "_fields")
-            if has_text(value) and not (is_object or is_given or key.endswith(_ADDED_NAMES)):
-                found[key] = text_hash(list(value) if is_list(value) else value)
-            elif isinstance(value, (*SCALARS, PurePath, *DTYPES)):
-                found[key] = shortened(scalar(value))
-            elif _is_flat_list(value) and not is_object:
-                found[key] = shortened(list(map(scalar, value)))
-            elif isinstance(value, Tensor):
-                found |= {} if value.ndim else {key: scalar(value.item())}
-            elif inspect.isroutine(value) and depth and "<" not in value.__qualname__:
-                found[f"{key}._target_"] = dotted_name(value)
-            elif id(value) not in seen and depth < DEEPEST:
-                found |= {f"{key}._target_": dotted_name(value)} if isinstance(value, type) and depth else {}
-                seen[id(value)] = value
-                entries = list(islice(_entries(value).items(), room))
-                room -= len(entries)
-                is_given &= isinstance(value, (dict, list, tuple)) and not is_object
-                waiting += [
-                    (f"{key}.{name}", each, depth + 1, is_given) for name, each in entries if _is_read(name, each)
-                ]
+            recorded = _recorded(entry)
+            if recorded is not None:
+                found |= recorded
+            elif depth < DEEPEST and not walk.has_entered(value):
+                if isinstance(value, type) and depth:
+                    found[f"{key}._target_"] = dotted_name(value)
+                parts = list(islice(_entries(value).items(), room))
+                room -= len(parts)
+                walk.enter(value, _entries_below(entry, parts))
     return found
+
+
+def _recorded(entry: _Entry) -> dict[str, Any] | None:
+    """Return the evidence of a plain value or a named function; None for an object whose parts are read."""
+    key, value = entry.key, entry.value
+    if is_clock_reading(value):
+        return {}
+    if _is_named_tuple(value):
+        return None
+    if has_text(value) and not (entry.is_given or key.endswith(_ADDED_NAMES)):
+        return {key: text_hash(list(value) if is_list(value) else value)}
+    if isinstance(value, (*SCALARS, PurePath, *DTYPES)):
+        return {key: shortened(scalar(value))}
+    if _is_flat_list(value):
+        return {key: shortened(list(map(scalar, value)))}
+    if isinstance(value, Tensor):
+        if value.ndim:
+            return {}
+        return {key: scalar(value.item())}
+    if inspect.isroutine(value) and entry.depth and "<" not in value.__qualname__:
+        return {f"{key}._target_": dotted_name(value)}
+    return None
+
+
+def _entries_below(holder: _Entry, parts: list[tuple[Any, Any]]) -> list[_Entry]:
+    is_container = isinstance(holder.value, (dict, list, tuple)) and not _is_named_tuple(holder.value)
+    is_given = holder.is_given and is_container
+    return [
+        _Entry(f"{holder.key}.{name}", each, holder.depth + 1, is_given) for name, each in parts if _is_read(name, each)
+    ]
+
+
+def _is_named_tuple(value: Any) -> bool:
+    return isinstance(value, tuple) and hasattr(value, "_fields")
 
 
 def has_text(value: Any) -> bool:

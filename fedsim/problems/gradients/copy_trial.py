@@ -18,11 +18,11 @@ from torch.nn.parameter import is_lazy
 from fedsim.core.errors import error_text
 from fedsim.core.randomness import seeded
 from fedsim.core.user_code.introspection import is_users
+from fedsim.core.user_code.object_parts import SharedDict, parts_of, put, reachable
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_module, global_hooks, parameter_hooks, train_mode
-from fedsim.problems.torch_modules.references import SharedDict, parts_of, put, reachable
 
 Trial = dict[str, tuple[float, float]] | str
 """Two numbers for the loss, and for the gradient of each trained parameter; or the error that has prevented them."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from types import MethodType
 from typing import Any
 
 import numpy as np
 from torch import Tensor, nn
 
+from fedsim.core.user_code.walking import Walk
 from fedsim.core.vectors import same_values
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.torch_modules.frozen import shared_weights
@@ -49,7 +51,7 @@ class Snapshot:
         """Return whether the user has changed the module or assigned an attribute of the loss since."""
         if self._versions != self._frozen_versions() or _has_changed(self._flat, self._copy):
             return True
-        return not _is_equal(self._attributes_of_loss(), self._loss, set(), _DEPTH)
+        return not _are_alike([(self._attributes_of_loss(), self._loss)])
 
 
 def is_outdated(copy: FlatModule, original: FlatModule) -> bool:
@@ -64,36 +66,45 @@ def _has_changed(original: FlatModule, copy: nn.Module) -> bool:
     ours, theirs = list(original.module.modules()), list(copy.modules())
     if len(ours) != len(theirs) or parameter_hooks(original.module) != parameter_hooks(copy):
         return True
-    compared = {id(each) for _, _, each in original._places}  # their values are those of the latest task
-    return not all(_is_equal(vars(a), vars(b), compared, _DEPTH) for a, b in zip(ours, theirs, strict=True))
+    trained = [each for _, _, each in original._places]  # their values are those of the latest task
+    return not _are_alike(zip(map(vars, ours), map(vars, theirs), strict=True), skipped=trained)
 
 
-def _is_equal(one: Any, other: Any, compared: set[int], depth: int) -> bool:
-    """Return whether ``other`` is like a deep copy of ``one``. Values with their id in ``compared`` are."""
-    if one is other or id(one) in compared:
-        return True
-    if type(one) is not type(other):
-        return False
+def _are_alike(pairs: Iterable[tuple[Any, Any]], skipped: Iterable[Any] = ()) -> bool:
+    """Return whether the second of each pair is like a deep copy of the first, apart from the ``skipped`` objects."""
+    walk = Walk(((one, other, _DEPTH) for one, other in pairs), skipped=skipped)
+    for one, other, depth in walk:
+        if one is other or walk.has_entered(one):
+            continue
+        if type(one) is not type(other):
+            return False
+        if isinstance(one, (int, float, str, Tensor, np.ndarray, np.generic)):
+            if not _have_same_value(one, other):
+                return False
+        elif not depth or isinstance(one, (nn.Module, MethodType)):
+            continue
+        elif isinstance(one, dict):
+            if one.keys() != other.keys():
+                return False
+            if one:  # most are a layer's empty dictionaries of hooks
+                walk.add([(each, other[key], depth - 1) for key, each in one.items() if each is not other[key]])
+        elif isinstance(one, (list, tuple)):
+            if len(one) != len(other):
+                return False
+            walk.add([(a, b, depth - 1) for a, b in zip(one, other, strict=True)])
+        elif hasattr(one, "__dict__"):
+            if hasattr(one, "__qualname__"):  # a copy has the same functions and classes
+                return False
+            walk.enter(one, [(vars(one), vars(other), depth)])  # all layers of Hugging Face hold one configuration
+    return True
+
+
+def _have_same_value(one: Any, other: Any) -> bool:
+    """Compare two numbers, strings, tensors or arrays of the same type."""
     if isinstance(one, (int, float, str)):
         return bool(one == other)
     if isinstance(one, Tensor):
         if one.requires_grad != other.requires_grad or one.shape != other.shape:
             return False
         return one.is_sparse or one.data_ptr() == other.data_ptr() or same_values(one, other)
-    if isinstance(one, (np.ndarray, np.generic)):
-        return bool(np.array_equal(one, other))
-    if not depth or isinstance(one, (nn.Module, MethodType)):
-        return True
-    if isinstance(one, dict):
-        if one.keys() != other.keys():
-            return False
-        return not one or all(_is_equal(each, other[key], compared, depth - 1) for key, each in one.items())
-    if isinstance(one, (list, tuple)):
-        pairs = zip(one, other, strict=False)
-        return len(one) == len(other) and all(_is_equal(a, b, compared, depth - 1) for a, b in pairs)
-    if not hasattr(one, "__dict__"):
-        return True
-    if hasattr(one, "__qualname__"):  # a copy has the same functions and classes
-        return False
-    compared.add(id(one))  # all layers of Hugging Face hold the configuration
-    return _is_equal(vars(one), vars(other), compared, depth)
+    return bool(np.array_equal(one, other))

@@ -1,4 +1,4 @@
-"""Follows the references of a module, also those in functions, which ``copy.deepcopy`` shares with the original."""
+"""Copies a module with its references, also those in functions, which ``copy.deepcopy`` shares with the original."""
 
 from __future__ import annotations
 
@@ -6,68 +6,19 @@ import copy
 import weakref
 from argparse import Namespace
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, MutableMapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from functools import partial
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any
 
 from torch import Tensor, nn
 
 from fedsim.core.checks import is_omegaconf
-from fedsim.core.user_code.introspection import attributes_of, global_names, is_user_code, is_users
+from fedsim.core.user_code.object_parts import PLAIN, Found, SharedDict, parts_of, put, reachable
 
-_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _REBUILT = (tuple, partial, MethodType, BuiltinMethodType, weakref.ref)
 """Objects whose parts cannot be assigned."""
 _DICTS = (dict, defaultdict, OrderedDict)
-
-Found = dict[int, tuple[Any, dict[Any, Any]]]
-"""Objects by their ids, each with its parts."""
-
-
-def parts_of(value: Any) -> dict[Any, Any]:
-    """Return what an object refers to, by keys for :func:`put`. A library's object has parts only if it is callable."""
-    kind = type(value)  # `isinstance` would see through a proxy
-    if issubclass(kind, (dict, list, tuple, deque)):
-        return dict(dict.items(value) if issubclass(kind, dict) else enumerate(value))
-    if kind is FunctionType:
-        names = global_names(value.__code__) if is_user_code(value.__code__.co_filename) else ()
-        parts: dict[Any, Any] = {name: value.__globals__[name] for name in names if name in value.__globals__}
-        return parts | dict(enumerate((value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value))))
-    if kind is CellType:
-        with suppress(ValueError):  # it is empty
-            return {"cell_contents": value.cell_contents}
-    if kind is partial:
-        return dict(enumerate((value.func, value.args, value.keywords, vars(value))))
-    if kind in (MethodType, BuiltinMethodType):
-        return {0: getattr(value, "__func__", None), 1: value.__self__}
-    if kind is SharedDict:
-        return {"copies": value.copies}
-    if kind is weakref.ref:
-        return {0: value()}
-    if issubclass(kind, (type, ModuleType, *weakref.ProxyTypes)):
-        return {}
-    return attributes_of(value) if callable(value) or kind in (SimpleNamespace, Namespace) or is_users(kind) else {}
-
-
-def put(holder: Any, key: Any, part: Any) -> None:
-    """Replace one of the :func:`parts_of` a container, a cell or an object with attributes."""
-    if isinstance(holder, (dict, list, deque)):
-        holder[key] = part
-    else:
-        object.__setattr__(holder, key, part)
-
-
-def reachable(roots: Iterable[Any], parts: Callable[[Any], dict[Any, Any]] = parts_of) -> Found:
-    """Return all objects that can be reached from ``roots`` by their ids, each with its ``parts``."""
-    found: Found = {}
-    waiting = list(roots)
-    while waiting:
-        if type(value := waiting.pop()) not in _PLAIN and id(value) not in found:
-            found[id(value)] = value, parts(value)
-            waiting += found[id(value)][1].values()
-    return found
 
 
 def _leading_to(targets: Iterable[int], through: Found) -> set[int]:
@@ -121,51 +72,6 @@ def _shared_variables(found: Found, layers: set[int], stands_in: bool) -> dict[i
     return {key: shared[key] for key in shared.keys() - _leading_to([*layers, *own], found)} if shared else {}
 
 
-class SharedDict(MutableMapping[Any, Any]):
-    """The user's dictionary as a copy's functions read and write it: with ``copies`` in place of ``originals``."""
-
-    def __init__(self, shared: Any, originals: list[Any], copies: list[Any]) -> None:
-        self.shared, self.originals, self.copies = shared, originals, copies
-
-    def _original(self, value: Any) -> Any:
-        return next((self.originals[at] for at, each in enumerate(self.copies) if each is value), value)
-
-    def _copy(self, value: Any) -> Any:
-        return next((self.copies[at] for at, each in enumerate(self.originals) if each is value), value)
-
-    def __getitem__(self, key: Any) -> Any:
-        return self._copy(self.shared[self._original(key)])
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        self.shared[self._original(key)] = self._original(value)
-
-    def __delitem__(self, key: Any) -> None:
-        del self.shared[self._original(key)]
-
-    def __contains__(self, key: Any) -> bool:
-        return self._original(key) in self.shared
-
-    def get(self, key: Any, default: Any = None) -> Any:
-        """Return the copy of a value. The inherited method would fill a defaultdict."""
-        return self._copy(self.shared.get(self._original(key), default))
-
-    def __iter__(self) -> Iterator[Any]:
-        return map(self._copy, self.shared)
-
-    def __len__(self) -> int:
-        return len(self.shared)
-
-    def copy(self) -> dict[Any, Any]:
-        """Return a plain dictionary of the copies."""
-        return dict(self)
-
-    def __copy__(self) -> SharedDict:
-        return SharedDict(self.shared, self.originals, self.copies)
-
-    def __reduce__(self) -> Any:  # another process gets the entries, without the original module
-        return defaultdict, (getattr(self.shared, "default_factory", None),), None, None, iter(self.items())
-
-
 class _Globals(dict[str, Any]):
     """The global variables of a copied function: some of its own, and otherwise the present ones of the original."""
 
@@ -212,7 +118,7 @@ class _Redirection:
         if isinstance(value, _REBUILT):
             return self._copies.setdefault(id(value), _rebuilt(value, [*map(self.translated, parts.values())]))
         if type(value) in _DICTS:
-            originals = self._layers + [each for each in parts.values() if type(each) not in _PLAIN]
+            originals = self._layers + [each for each in parts.values() if type(each) not in PLAIN]
             view = self._copies[id(value)] = SharedDict(value, originals, [])
             view.copies += map(self.translated, originals)
             return view

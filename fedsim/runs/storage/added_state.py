@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Any
 
 from fedsim.core.user_code.introspection import argument_defaults, attributes_of, slots_of
+from fedsim.core.user_code.walking import Walk, each_once
 
 PLAIN = (bool, int, float, str, type(None), tuple, list, dict, set)
 
 
-def complete_state(saved: dict[str, Any], new: dict[str, Any], shared: Iterable[Any]) -> None:
+def complete_state(saved: dict[str, Any], new: dict[str, Any], shared: Collection[Any]) -> None:
     """Add the missing attributes to a restored state.
 
     An object that a new run has, too, gets the values from there: the new run has the settings of the stored one, so
@@ -23,28 +24,19 @@ def complete_state(saved: dict[str, Any], new: dict[str, Any], shared: Iterable[
         new: the snapshot of the same simulation before its start.
         shared: the objects of the simulation to which ``saved`` refers by name. They stay as they are.
     """
-    shared_ids = {id(each) for each in shared}
-    seen = set(shared_ids)
     for name in ("strategy", "selection", "availability"):  # a snapshot has their attributes, not the objects
         saved[name] = new[name] | saved[name]
-    pairs = deque([(saved, new)])
-    while pairs:
-        old, fresh = pairs.popleft()
-        if id(old) in seen or type(old) is not type(fresh):
+    walk = Walk([(saved, new)], nearest_first=True, skipped=shared)
+    for old, fresh in walk:
+        if walk.has_entered(old) or type(old) is not type(fresh):
             continue
-        seen.add(id(old))
         old_items, fresh_items = _items(old), _items(fresh)
-        pairs += [(each, fresh_items[name]) for name, each in old_items.items() if name in fresh_items]
+        walk.enter(old, [(each, fresh_items[name]) for name, each in old_items.items() if name in fresh_items])
         if _is_object(old):
             _add(old, fresh_items)
-    seen, waiting = shared_ids, [saved]
-    while waiting:
-        value = waiting.pop()
-        if id(value) not in seen:
-            seen.add(id(value))
-            waiting += _items(value).values()
-            if _is_object(value):
-                _add(value, _defaults(type(value)))
+    for value in list(each_once([saved], lambda each: _items(each).values(), skipped=shared)):
+        if _is_object(value):
+            _add(value, _defaults(type(value)))
 
 
 def _is_object(value: Any) -> bool:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core.randomness import seeded
+from fedsim.core.user_code.object_parts import reachable
 from fedsim.pool.base import Pool
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.architectures import each_model
@@ -16,7 +17,6 @@ from fedsim.problems.base import Problem, details_of
 from fedsim.problems.checks.copy_checks import small_batch
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_with
-from fedsim.problems.torch_modules.references import reachable
 
 _OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 

@@ -47,6 +47,7 @@ from fedsim.core.errors import warn_once
 from fedsim.core.settings.descriptions import SCALARS, array_items, dotted_name
 from fedsim.core.settings.evidence import variables_of
 from fedsim.core.user_code.introspection import attributes_of, is_output, is_user_code
+from fedsim.core.user_code.walking import Walk, each_once
 from fedsim.runs.storage.given_lists import has_rows, note_rows, restore_rows, runs_of_rows
 from fedsim.runs.storage.given_model import GivenModel, layer_entries
 from fedsim.runs.storage.serialization import CheckpointError
@@ -86,13 +87,14 @@ class GivenObjects:
         self._rows: dict[str, list[int]] = {}
         """For a list, the positions of the run's rows before those of another run."""
         self._readers: dict[str, _Reader] = {}
-        skipped = set(map(id, shared))
+        skipped = {id(each): each for each in shared}
         rules = [each for each in roots.values() if id(each) in skipped]
-        self.is_whole = self._note(roots, skipped - set(map(id, rules)), entries_of)
+        others = [skipped[key] for key in skipped.keys() - map(id, rules)]
+        self.is_whole = self._note(roots, others, entries_of)
         """Whether the objects have at most ``MOST`` values."""
         if not self.is_whole:
             self.named = self._below(rules)
-        self._note(model.modules, skipped | set(map(id, (*self.named.values(), *model.weights))), _entries_in_model)
+        self._note(model.modules, [*skipped.values(), *self.named.values(), *model.weights], _entries_in_model)
         self.of_model = self._below(list(model.modules.values()))
         self.originals = self._below(rules) | self.of_model
         """The local rules, the model, and the objects in them. Copies cannot replace these."""
@@ -102,32 +104,36 @@ class GivenObjects:
         self._gradients: dict[str, Any] = {name: _gradient(each) for name, each in tensors.items()}
         self.note_rows()
 
-    def _note(self, roots: Mapping[str, Any], seen: set[int], read: _Reader) -> bool:
+    def _note(self, roots: Mapping[str, Any], skipped: list[Any], read: _Reader) -> bool:
         """Note the objects in and below ``roots``, the nearest first; return whether all were reached."""
-        waiting, count = deque(roots.items()), 0
-        while waiting and (count := count + 1) <= MOST:
-            name, value = waiting.popleft()
-            if not isinstance(value, SCALARS) and id(value) not in seen:
-                seen.add(id(value))
-                self.named[name], self._readers[name], entries = value, read, read(value)
-                self._before[name] = _state(value) if entries is None else entries
-                waiting.append((f"{name}.__class__", type(value)))
-                for index, (key, each) in enumerate((entries or {}).items()):
-                    if read is entries_of or not isinstance(
-                        each, SCALARS
-                    ):  # a model's vocabulary must not hide a layer
-                        waiting.append((entry_name(name, key, index), each))
-        return not waiting
+        walk = Walk(roots.items(), nearest_first=True, skipped=skipped)
+        for count, (name, value) in enumerate(walk):
+            if count == MOST:
+                return False
+            if isinstance(value, SCALARS) or walk.has_entered(value):
+                continue
+            self.named[name], self._readers[name], entries = value, read, read(value)
+            self._before[name] = _state(value) if entries is None else entries
+            parts = [(f"{name}.__class__", type(value))]
+            for index, (key, each) in enumerate((entries or {}).items()):
+                if read is entries_of or not isinstance(each, SCALARS):  # a model's vocabulary must not hide a layer
+                    parts.append((entry_name(name, key, index), each))
+            walk.enter(value, parts)
+        return True
 
     def _below(self, roots: list[Any]) -> dict[str, Any]:
-        """Return the objects in and below some of the roots."""
-        names, found, waiting = {id(each): name for name, each in self.named.items()}, {}, list(roots)
-        while waiting:
-            name = names.pop(id(value := waiting.pop()), None)
-            if name is not None:
-                found[name], before = value, self._before[name]
-                waiting += [type(value), *(before.values() if isinstance(before, dict) else ())]
-        return found
+        """Return the noted objects in and below some of the roots."""
+        names = {id(each): name for name, each in self.named.items()}
+
+        def noted_parts(value: Any) -> list[Any]:
+            before = self._before[names[id(value)]]
+            parts = [type(value)]
+            if isinstance(before, dict):
+                parts += before.values()
+            return [each for each in parts if id(each) in names]
+
+        noted_roots = [each for each in roots if id(each) in names]
+        return {names[id(each)]: each for each in each_once(noted_roots, noted_parts)}
 
     def changes(self, names: Collection[str], is_left_out: _Filter) -> list[Change]:
         """Return the changes of some objects, or raise a :class:`CheckpointError` if one cannot be repeated.

@@ -23,6 +23,8 @@ from fedsim.core.settings.clock_readings import is_clock_reading
 from fedsim.core.settings.config_hash import values_sha256
 from fedsim.core.settings.text_hashes import text_hash
 from fedsim.core.user_code.introspection import is_output, is_users
+from fedsim.core.user_code.object_parts import parts_of
+from fedsim.core.user_code.walking import Walk
 
 _PLAIN = (type(None), bool, int, float, str)
 
@@ -76,29 +78,29 @@ class ValueFinder:
     def leaves(self, name: str, variable: Any) -> list[Leaf]:
         """Return the values in a variable."""
         try:
-            return list(self._below(Leaf(name, variable, None, ""), _DEPTH))
+            return list(self._below(Leaf(name, variable, None, "")))
         except Exception:  # a proxy may raise anything when its attributes are read
             return []
 
-    def _below(self, entry: Leaf, depth: int) -> Iterator[Leaf]:
-        value = _ordinary(entry.value)
-        if all(type(each) in _PLAIN for each in items_of(value)):
-            yield entry
-            return
-        if type(value) is dict:
-            if value is not entry.value:
-                value = self.converted.setdefault(id(entry.value), (entry.value, value))[1]
-            members, depth = value, depth - 1
-        else:
-            members, depth = self._members(entry), depth - _OF_OBJECT
-        if depth > 0:
-            for key, each in members.items():
-                if is_visible(key):
-                    yield from self._below(Leaf(f"{entry.name}.{key}", each, value, key), depth)
+    def _below(self, root: Leaf) -> Iterator[Leaf]:
+        # An object under two names has its values under both, so only the depth ends a cycle.
+        walk = Walk([(root, _DEPTH)])
+        for entry, depth in walk:
+            value = _ordinary(entry.value)
+            if all(type(each) in _PLAIN for each in items_of(value)):
+                yield entry
+                continue
+            if type(value) is dict:
+                if value is not entry.value:
+                    value = self.converted.setdefault(id(entry.value), (entry.value, value))[1]
+                members, depth = value, depth - 1
+            else:
+                members, depth = self._members(entry), depth - _OF_OBJECT
+            if depth > 0:
+                visible = [key for key in members if is_visible(key)]
+                walk.add((Leaf(f"{entry.name}.{key}", members[key], value, key), depth) for key in visible)
 
     def _members(self, entry: Leaf) -> Mapping[Any, Any]:
-        from fedsim.problems.torch_modules.references import parts_of  # needs torch, unlike help texts
-
         value, kind = entry.value, type(entry.value)  # `isinstance` would see through a proxy
         if issubclass(kind, type):
             if self._with_definitions and is_users(value):
