@@ -54,7 +54,7 @@ def test_a_running_program_warns_on_each_day_of_the_last_month(monkeypatch: pyte
 
 
 def unit() -> str:
-    return next(block.text for block in manual.blocks("docs/how-to/deploy.md") if block.file)
+    return next(block.text for block in manual.blocks("docs/how-to/deploy.md") if block.file == "supernode.service")
 
 
 def test_the_unit_has_the_printed_command_and_variables(capsys: pytest.CaptureFixture[str]) -> None:
