@@ -14,8 +14,6 @@ from experiments.verdict.tables import HERE, SETTINGS, make_table, read_table, w
 
 DRAWS = 600
 
-STATISTICS = HERE.parents[1] / "docs" / "explanation" / "statistics.md"
-
 
 def evaluate(name: str, draws: int) -> pd.DataFrame:
     """Return the shares of a scenario, with a row for each target, number of seeds and criterion."""
@@ -33,7 +31,7 @@ def evaluate(name: str, draws: int) -> pd.DataFrame:
 
 
 def main() -> None:
-    """Write ``results.csv`` and the tables of both pages."""
+    """Write ``results.csv`` and the tables of the README."""
     parser = argparse.ArgumentParser(prog="python -m experiments.verdict", description=__doc__)
     parser.add_argument("--train", action="store_true", help="first make the tables again, in runs/verdict")
     if parser.parse_args().train:
@@ -43,7 +41,7 @@ def main() -> None:
     results.to_csv(HERE / "results.csv", index=False, float_format="%.4g")
     results = pd.read_csv(HERE / "results.csv")
     fill_in(HERE / "README.md", "scenarios", by_scenario(results, seeds=5))
-    fill_in(STATISTICS, "error rates", ranges(results))
+    fill_in(HERE / "README.md", "error rates", ranges(results))
     print(ranges(results))
 
 

@@ -1,4 +1,4 @@
-"""The tables of the pages, from the rows of ``results.csv``."""
+"""The tables of the README, from the rows of ``results.csv``."""
 
 from __future__ import annotations
 

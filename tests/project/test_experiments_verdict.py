@@ -3,7 +3,6 @@
 import numpy as np
 import pandas as pd
 import pytest
-from support import ROOT
 from support.written_runs import made_up_run
 
 from experiments.verdict.pages import by_scenario, ranges
@@ -81,4 +80,4 @@ def test_a_table_has_the_whole_grid(name):
 def test_the_pages_have_the_stored_results():
     results = pd.read_csv(HERE / "results.csv")
     assert by_scenario(results, seeds=5) in (HERE / "README.md").read_text()
-    assert ranges(results) in (ROOT / "docs/explanation/statistics.md").read_text()
+    assert ranges(results) in (HERE / "README.md").read_text()

@@ -151,9 +151,10 @@ def test_the_pages_show_the_stored_runs_of_all_seeds() -> None:
     write(folder)
     page = (folder / "README.md").read_text()
     assert page == (ROOT / "experiments/cifar10/README.md").read_text()
-    head, _, numbers = re.findall(r"^\| ?(.*?) ?\|$", (ROOT / "docs/how-to/cifar10.md").read_text(), re.M)[:3]
-    in_guide = dict(zip(head.split(" | "), numbers.split(" | "), strict=True))
-    assert in_guide == dict(re.findall(r"^\| (\S+) \([\d.]+\) \| \**([\d.]+ ± [\d.]+)", page, re.M))
+    results = re.findall(r"^\| \S+ \([\d.]+\) \| \**([\d.]+ ± [\d.]+)", page, re.M)
+    assert len(results) == len(study.methods)
+    guide = (ROOT / "docs/how-to/cifar10.md").read_text()
+    assert [each for each in results if each in guide] == []  # a copy there would not be kept up to date
 
 
 def test_the_stored_runs_have_the_best_rates_of_the_stored_trials() -> None:
