@@ -40,18 +40,21 @@ TEXT = """# What works with what
 
 <!-- docs/generate.py writes everything before "Other limits". -->
 
-fedsim rejects incompatible settings before a run starts, with a message that says what to change. The same checks apply
-in Python, on the command line and in deployments.
+This page shows which features each strategy supports, and which features work only in a simulation. If you combine
+settings that do not work together, fedsim rejects them before the run starts, with a message that says what to change.
+The same checks apply in Python, on the command line and in deployments.
 
 ## Strategies
 
-Each column of the table stands for the overrides below. The three columns on differential privacy (DP) also need
-`strategy.weighting=uniform` if the strategy has this setting.
+In the table, "yes" means that fedsim accepts the strategy together with the settings of that column, which are listed
+here. The three columns on differential privacy (DP) also need `strategy.weighting=uniform` if the strategy has this
+setting.
 
 {features}
 
-Strategies with the same answers share a row. A dash means that the strategy's default problem has no PyTorch module, so
-the column does not apply. {deployable} of the {count} strategies can be deployed.
+Strategies with the same answers share a row. A dash means that the column does not apply, because the strategy's
+default problem has no PyTorch module. The last column refers to runs on real machines:
+{deployable} of the {count} strategies can be deployed.
 
 {table}
 

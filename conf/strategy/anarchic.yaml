@@ -1,5 +1,5 @@
 # @package _global_
-# Anarchic FL: AFA-CD with a server learning rate that falls with the staleness (Yang et al. 2022, arXiv 2108.09875)
+# Anarchic FL: another name for AFA-CD, with the same settings and defaults (Yang et al. 2022, arXiv 2108.09875)
 defaults:
   - /strategy/afa_cd@strategy
 strategy:

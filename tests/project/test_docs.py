@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
 import runpy
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 from support import ROOT, manual
 
+import fedsim
 from fedsim import Federation, Reply, Task
 from fedsim.cli.main import main
 from fedsim.configuration.assemble import Assembly
@@ -57,12 +59,25 @@ def test_each_generated_row_of_a_strategy_is_in_one_family(capsys: pytest.Captur
         assert f"| `{path.stem}` |" in table
 
 
+def described_members(kind: type) -> set[str]:
+    """Return the members that the site's page "Python API" shows: those with a docstring, or under "Attributes"."""
+    source = inspect.getsource(kind)
+    of_class = re.findall(r"^    (\w+): ", (inspect.getdoc(kind) or "").partition("\nAttributes:")[2], re.M)
+    fields = re.findall(r'^    (\w+): .*\n    """', source, re.M)
+    (definition,) = ast.parse(source).body
+    assert isinstance(definition, ast.ClassDef)
+    methods = [each.name for each in definition.body if isinstance(each, ast.FunctionDef) and ast.get_docstring(each)]
+    return {*of_class, *fields, *methods}
+
+
 def test_the_reference_has_all_that_a_strategy_can_read() -> None:
     text = page("docs/reference/interfaces.md")
     for variable, kind in (("fed", Federation), ("reply", Reply), ("task", Task)):
+        assert kind.__name__ in fedsim.__all__  # which gives the class an entry in "Python API"
         names = re.findall(r"^    (?:def )?([a-z]\w*)[(:]", inspect.getsource(kind), re.M)  # not the deprecated ones
         assert names
-        assert [name for name in names if f"`{variable}.{name}" not in text] == []
+        described = described_members(kind)
+        assert [name for name in names if name not in described and f"`{variable}.{name}`" not in text] == []
 
 
 def test_table_reads_a_strategy_of_ones_own_without_running_it(
