@@ -73,7 +73,7 @@ def test_the_front_page_counts_the_verdicts_of_the_board() -> None:
     assert re.search(
         rf"{link} numbers. For {len(orders)} more.* these are {in_order} lines.* other {missed} are not"
         rf".* not verify {found.total() - verified} further.* for all of them",
-        (ROOT / "experiments/README.md").read_text(),
+        " ".join((ROOT / "experiments/README.md").read_text().split()),
     )
     assert found[True, "direction only"] == found.total() - verified
 
