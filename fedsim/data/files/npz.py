@@ -45,6 +45,9 @@ class NpzFile(ImageSource):
     A folder has a file with ``x`` and ``y`` for each natural client, as PFLlib writes them: ``train/0.npz``,
     ``test/0.npz``, and so on.
 
+    Images that PFLlib has normalised to the range -1 to 1 are not scaled again. PFLlib stores texts as padded sequences
+    of tokens, which need a model with an embedding layer.
+
     Args:
         path: the npz file or the folder. Python objects other than PFLlib's dictionary of arrays are rejected, because
             loading them could run code.

@@ -19,6 +19,8 @@ class EqualDirichlet(Partition):
     Clients take turns in random order until they are full. In its turn, a client draws a class by its shares of the
     classes that have examples left. Sizes differ by one if there is a remainder.
 
+    With few clients, the examples of a class run out, so each client has several classes even if ``alpha`` is tiny.
+
     Source: Acar et al. 2021 (FedDyn, arXiv:2111.04263).
 
     Args:

@@ -21,6 +21,10 @@ class PartitionFile(Partition):
     The examples for ``problem.validation`` are taken away from their clients. Numbered clients are in the order of
     their numbers, and others in the order of the file. A graph or a table of devices can use their names.
 
+    A text file has a line such as ``0: 2 4 6`` for each client, or a table with the columns ``client`` and ``index``.
+    The other formats may have a list or an array for each client in place of a mapping. The mapping may be nested
+    beside other keys. Of several mappings, the one named ``train`` is read.
+
     Args:
         path: a mapping from client to indices, as JSON, text, npz, npy or a pickle of plain data.
         seed: fixes the held-out examples for all seeds of the run; None for the run's seed.
