@@ -45,12 +45,15 @@ class InlinePool(Pool):
         device: where models are trained and evaluated: ``cpu``, ``cuda``, or one GPU such as ``cuda:1``.
         kernel: the code for linear layers on a CPU: ``native``, ``torch``, or ``auto`` for native where it is built.
         threads: largest number of threads that train and evaluate; None for the cores that this process may use, at
-            most ``OMP_NUM_THREADS``. It never changes results.
+            most ``OMP_NUM_THREADS``. It never changes results. Very short local steps get fewer threads, which would
+            mostly wait for Python's global interpreter lock. One thread reads lazily loaded examples, computes the
+            metrics from a model's outputs, and makes evaluations that draw random numbers or change weights.
         fused_attention: whether a GPU may train attention by fused kernels. They need far less memory for long texts.
             The run stays deterministic if all operations of the model are.
         thread_safe: states that several threads may run your module, loss and local rule at once, each with a copy of
             the module and the rule. Without it, your code runs in threads, or as a CUDA graph, only if a check finds
-            no side effects.
+            no side effects. Even with it, some runs stay in one thread, such as those with ``problem.compile`` or with
+            draws from NumPy's or Python's global generator. ``run.log`` then gives the reason.
         deterministic: False leaves torch's flags for a GPU as they are, such as cuDNN's autotuning.
         graphs: whether a GPU replays gradients as CUDA graphs, for several clients at once, where the model allows it.
         server_on_gpu: whether the model, the updates and all states stay on the GPU, if all parts of the run declare

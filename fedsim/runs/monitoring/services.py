@@ -75,6 +75,9 @@ class WeightsAndBiases(Tracker):
 class MlFlow(Tracker):
     """Sends settings, metrics and totals to MLflow. Steps are rounds.
 
+    The totals are named ``summary.*``. A resumed run continues its entry, whose parameters keep their first values even
+    if the run gets another budget.
+
     Args:
         experiment: name of the experiment; None for ``MLFLOW_EXPERIMENT_NAME``, or else fedsim.
         uri: server or store; None for ``MLFLOW_TRACKING_URI``, or else the library's store in the current folder.

@@ -1,16 +1,30 @@
-"""The keys of ``summary.json`` and ``manifest.json`` that are mainly for fedsim itself.
+"""The keys of ``summary.json`` and ``manifest.json`` that few users need.
 
-Reports, sweeps and resumes read them. The keys for users are in ``docs/reference/files.md``.
+Reports, sweeps and resumes read them. The main keys are in ``docs/reference/files.md``.
 
 ``summary.json`` has these where they apply:
 
+- ``better``: whether larger or smaller values are better, for each metric whose direction the problem or the metric
+  states
+- ``bypassed``: warnings about values that compression or an attack did not reach
+- ``findings``: the problems that fedsim's check has found in the data
+- ``fold``, ``folds``: the run's cross-validation fold, and the number of folds
+- ``hint``: advice on what to change, if the method is known to do poorly with the run's settings
+- ``of_evaluate_fn``: the names of the metrics that ``problem.evaluate_fn`` has returned
+- ``releases``: with client-level privacy, the number of noisy outputs and their noise level. A run that starts from
+  this run's model counts them in its own epsilon
+- ``sites``: for each site of a deployment, its ``updates``, ``absences`` and ``absent_seconds``, the findings in its
+  data, and whether it has ``evaluated`` the final model
+- ``sites_of_best``: the sites of a deployment that have evaluated the best model
+- ``test_groups``: the number of groups, such as patients, in the test set
 - ``special_cases``: what the run has met, such as ``not_deterministic`` on a GPU; see
   ``fedsim/core/records/special_cases.py``
 
 ``manifest.json`` has:
 
 - ``execution``, ``pool``: where and how the main process and the workers or nodes ran, such as the GPU that was used or
-  the nodes' ``step_times``
+  the nodes' ``step_times``. The environment variable ``OPENBLAS_CORETYPE`` is not recorded, although it can change the
+  last bits of methods that use NumPy's linear algebra, such as DADAO
 - ``node_data``: a deployment's ``deployment.node_data``, loader and ``--app``, with a signature
 - ``continued``: the earlier budgets of a run that was resumed with a new budget
 - ``changed_on_resume``, ``begun_by``: what was allowed to change at a resume; the release that began such a run
