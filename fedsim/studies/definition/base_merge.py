@@ -32,6 +32,10 @@ def on_base(content: Mapping[str, Any]) -> dict[str, Any]:
     Shared settings and those of each method are replaced one by one, and most other keys as a whole. The result also
     has ``layers``, ``method_layers`` and ``replaced_methods`` for :class:`Study`, and may have the base's ``tuned``
     values and their ``criterion``. Its methods still include those that are ``left_out``, which variants may name.
+
+    The ``title`` is not inherited. A new ``vary`` replaces the values and grids that the base's methods have for its
+    setting, unless the base is an included study. A method keeps its value if the study states it again, and a
+    reference line always keeps its own.
     """
     content = as_mapping("study", content, (*STUDY_KEYS, "base", *IMPORT_KEYS))
     name, settings = content.pop("base", None), sections.flat_settings("settings", content.get("settings"))

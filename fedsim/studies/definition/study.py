@@ -106,7 +106,10 @@ class Scenario:
 
 @dataclass(frozen=True)
 class Limitation:
-    """A text that stands beside the verdict ``when`` a method has these settings, which overrides may change."""
+    """A text that stands beside the verdict ``when`` a method has these settings, which overrides may change.
+
+    Defaults count as settings, too. A value in ``when`` may be a list of alternatives.
+    """
 
     text: str
     when: Mapping[str, Any]

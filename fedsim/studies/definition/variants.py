@@ -16,7 +16,9 @@ from fedsim.studies.definition.tuned_values import TunedValues
 def with_variants(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return a study without ``like`` and without its ``left_out`` methods, given the result of ``_on_base``.
 
-    All bases are merged first, so that a variant follows later changes of its original.
+    All bases are merged first, so that a variant follows later changes of its original. The original may be
+    any method of the study or of its bases, including another variant or a method that is left out. A variant with the
+    label of a base's method replaces that method completely.
     """
     written, left_out = as_mapping("methods", content.get("methods")), content.get("left_out", ())
     methods = {label: read_method(label, each) for label, each in written.items()}
