@@ -51,7 +51,9 @@ class EdgeFile(Topology):
     """The graph in a file: a list of edges or of neighbours, an adjacency or mixing matrix, GML, GraphML or JSON.
 
     Files of KONECT and Matrix Market are told by their first comment. Nodes become clients as in
-    :class:`~fedsim.devices.graphs.Graph`.
+    :class:`~fedsim.devices.graphs.Graph`. In a bipartite graph from KONECT or a rectangular Matrix Market file, the
+    nodes of the second kind are numbered after those of the first. In a file that is marked as ``symmetric`` or
+    ``% sym``, each edge leads both ways, even with ``directed``.
 
     A list of edges has a line with two numbers or names for each edge, separated by a comma, semicolon, tab or
     space. They are in the columns that a header calls ``source`` and ``target``, or ``from`` and ``to``, and otherwise
