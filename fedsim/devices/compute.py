@@ -37,6 +37,10 @@ MAXIMUM_JITTER = {"lognormal": 100.0, "exponential": 1.0, "normal": 0.3}
 class Compute(Overridable, Recorded, ABC):
     """Base class of all compute models; a subclass defines :meth:`draw_seconds_per_step`.
 
+    An update that arrives before a round's deadline counts as on time, even if it then waits for the server. A step of
+    the server takes priority over the waiting updates. New tasks and their deadlines start when this step ends, except
+    in FedFix, which aggregates at fixed intervals. In a timeline plot, the wait for the step appears as download time.
+
     Args:
         jitter: standard deviation of the jitter factor; 0 for no jitter.
         jitter_law: distribution of the jitter factor: ``lognormal``; ``exponential``, which is

@@ -51,6 +51,13 @@ class Costs(Recorded):
 class Energy(Costs):
     """Counts the joules that clients use for training and transfers, beyond what they use when they are idle.
 
+    A Wi-Fi radio uses 0.133 W during transfers, 0.137 J per Mbit received, 0.283 J per Mbit sent, and 0.04 J to wake.
+    For LTE, these values are 1.288 W, 0.052 J, 0.438 J and 0.315 J. After a transfer, an LTE radio also stays awake for
+    up to 11.6 s, and uses 1.06 W in that time. If two transfers of a client overlap, the radio's time is counted once.
+
+    The wasted energy of a task includes a part of the client's energy for waking the radio, in proportion to the task's
+    transfer time.
+
     Args:
         train_watts: power while a client trains (W), for clients whose class or table of devices has none.
         idle_watts: power of an idle client (W), for clients whose class or table of devices has none.

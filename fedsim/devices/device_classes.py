@@ -55,6 +55,9 @@ _PHONES = {"slow_phone": 53.0, "middle_phone": 46.0, "fast_phone": 0.4}
 class DeviceCompute(FlopCompute):
     """Each client is a device of a random class, and its time follows from the model and the batch.
 
+    If ``flops`` is given, pi4 and pi5 are also charged for FLOPs alone, at their Linpack speeds of 11.8 and 37.9
+    GFLOP/s.
+
     Args:
         mix: a class, a list of equally frequent classes, or classes with weights such as ``{pi4:3,laptop:1}``. Measured
             with many models, for FLOPs and memory traffic: pi4, pi5. Measured with one model, for FLOPs alone:

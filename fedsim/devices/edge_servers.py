@@ -34,6 +34,12 @@ DEFAULT_COUNT = 5
 class Edges(Recorded):
     """Edge servers, through which clients reach the server.
 
+    The *backhaul* is the link between an edge and the server. The columns ``down_seconds`` and ``up_seconds`` of a
+    run's events leave out its latency. ``fed.expected_seconds`` includes this latency, but ignores its bandwidth.
+
+    With ``fed.send``, an edge can send messages to its own clients and to ``fedsim.SERVER``. The vectors that it sends
+    to the server are compressed like updates, and ``compute.server_update`` is charged once for each such message.
+
     Args:
         count: number of edges; None for none, or for 5 if the strategy needs edges, or for as many as ``by`` names.
         by: which clients share an edge: ``random``; ``label`` for those with the same most frequent class; ``trace``

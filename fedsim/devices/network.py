@@ -38,6 +38,9 @@ Bandwidths = tuple[NDArray[np.float64], NDArray[np.float64]]
 class Network(Overridable, Recorded, ABC):
     """Base class of all network models; a subclass defines :meth:`bandwidths`.
 
+    A client's bandwidth limits each of its transfers separately. If a strategy sends a client several messages at once
+    with ``fed.send``, they share the server's link, but each can use the client's full bandwidth.
+
     Args:
         latency: seconds before the first byte arrives.
         server_in: Mbit/s that all uploads to the server share; None for no limit.
