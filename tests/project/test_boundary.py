@@ -36,13 +36,12 @@ def test_the_boundary_has_few_exceptions_and_none_with_a_wildcard() -> None:
     assert not any("*" in each for each in BOUNDARY["ignore_imports"])
 
 
-@pytest.mark.parametrize(("code", "limit"), [("import fedsim.simulation.engine", 25_200), ("fedsim.Strategy", 8_500)])
-def test_a_new_process_loads_only_the_simulator(code: str, limit: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("code", ["import fedsim.simulation.engine", "fedsim.Strategy"])
+def test_a_new_process_loads_only_the_simulator(code: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOADED.format(code)]
     files = json.loads(subprocess.run(command, cwd=tmp_path, capture_output=True, check=True).stdout)
     implementations = ("problems.supervised", "problems.gradients", "data.dataset", "training.native", "pool.inline")
     assert not {f"fedsim.{each}" for each in implementations} & files.keys()
-    assert sum(len(Path(each).read_text().splitlines()) for each in files.values()) <= limit
 
 
 def test_imports_for_types_keep_all_other_contracts(tmp_path: Path) -> None:

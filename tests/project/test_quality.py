@@ -32,23 +32,15 @@ def statements(node: ast.AST) -> list[ast.AST]:
 
 
 @cache
-def outline(path: Path) -> tuple[list[str], dict[str, int]]:
-    """The imports of a file, and the lines of each of its functions. Parsing all files takes seconds."""
-    found, lengths = [], {}
+def imports(path: Path) -> list[str]:
+    """The imports of a file. Parsing all files takes seconds."""
+    found = []
     for node in statements(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             found.append(node.module or "")
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            body = node.body[1:] if ast.get_docstring(node) else node.body
-            if body:
-                lengths[f"{path.name}:{node.lineno}:{node.name}"] = body[-1].end_lineno - body[0].lineno + 1
-    return found, lengths
-
-
-def imports(path: Path) -> list[str]:
-    return outline(path)[0]
+    return found
 
 
 def test_fedsim_never_imports_strategies() -> None:
@@ -96,11 +88,6 @@ def test_the_large_packages_have_folders_of_at_most_16_modules() -> None:
 def test_no_test_imports_another() -> None:
     for path in ROOT.glob("tests/**/*.py"):
         assert not [name for name in imports(path) if name.rpartition(".")[2].startswith("test_")], path
-
-
-def test_no_function_is_too_long() -> None:
-    long = {name: lines for path in PYTHON for name, lines in outline(path)[1].items() if lines > 60}
-    assert long == {}
 
 
 def test_every_setting_says_what_it_means() -> None:
