@@ -2,6 +2,9 @@
 
 All events of the same time form an *instant*. They are handled in a fixed order: by phase, then by client, then by
 task, and then in the order in which they were added.
+
+Time is an integer because the results of a run depend on which events are simultaneous. With floats, a client that has
+taken 0.1 s and then 0.2 s would arrive after one that has taken 0.3 s, and the two would fall into different instants.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ SHORTEST = 1e-9
 """Minimum of settings for slots and periods, in seconds."""
 
 LONGEST = 2**60
-"""Maximum duration in nanoseconds (36 years). Longer samples of heavy-tailed distributions are reduced to it."""
+"""Maximum duration in nanoseconds (36 years). Longer samples of heavy-tailed distributions are reduced to it, so
+that the sum of a few durations still fits into an int64."""
 
 Nanoseconds = NDArray[np.int64]
 """An array of times or durations in virtual time."""
@@ -40,7 +44,10 @@ def nanoseconds(seconds: float) -> int: ...
 @overload
 def nanoseconds(seconds: NDArray[np.float64]) -> Nanoseconds: ...
 def nanoseconds(seconds: float | NDArray[np.float64]) -> int | Nanoseconds:
-    """As :func:`to_ns`, also for arrays. Durations above ``LONGEST``, also infinite ones, are reduced to it."""
+    """Convert one duration or an array of durations from seconds to nanoseconds, rounded to the nearest.
+
+    Unlike :func:`to_ns`, this reduces durations above ``LONGEST``, including infinite ones, to ``LONGEST``.
+    """
     if isinstance(seconds, float):  # NumPy is slow for one number
         duration = float(seconds) * NS
         if duration < LONGEST:
@@ -55,12 +62,16 @@ def whole_periods(seconds: float | NDArray[np.float64], period: float) -> NDArra
     The division uses whole nanoseconds. With floats, 2.1 / 0.3 is 7.000000000000001, which would be rounded up to 8.
     """
     durations = np.rint(np.asarray(seconds) * NS).astype(np.int64)
-    periods: NDArray[np.int64] = -(-durations // to_ns(period))
+    periods: NDArray[np.int64] = -(-durations // to_ns(period))  # `//` rounds down, so this rounds up
     return periods
 
 
 class Phase(IntEnum):
-    """The kinds of events, in their order within one instant."""
+    """The kinds of events, in their order within one instant.
+
+    Arrivals come first. So an update that arrives exactly at a deadline or a timer is in time, and one that arrives
+    exactly when its client goes offline is not lost.
+    """
 
     ARRIVAL = 0
     """An update arrives at the server."""
@@ -87,7 +98,7 @@ class EventQueue:
     """
 
     is_in_instant = False
-    """Whether :meth:`run_instant` is at work. It is no part of a snapshot."""
+    """Whether :meth:`run_instant` is running. Snapshots leave this out, because they are taken between instants."""
 
     def __init__(self, limit: int = 1_000_000) -> None:
         self.now = 0
@@ -96,7 +107,8 @@ class EventQueue:
         self.handled = 0
         """Number of events handled so far."""
         self._heap: list[tuple[int, int, int, int, int, Any]] = []
-        """A heap of ``(time, phase, client, task, number, event)``."""
+        """A heap of ``(time, phase, client, task, number, event)``. Python compares tuples from the left, which gives
+        the order of events. No two events have the same number, so the events themselves are never compared."""
         self._sequence = 0
         """Number of the newest event."""
         self._cancelled: set[int] = set()
@@ -126,6 +138,7 @@ class EventQueue:
 
     def cancel(self, number: int) -> None:
         """Remove the event with this number, which must not have been handled yet."""
+        # Removing an entry from the middle of a heap needs a search. So the event stays, and is skipped at the top.
         self._cancelled.add(number)
 
     def next_time(self) -> int | None:
@@ -145,9 +158,9 @@ class EventQueue:
 
         Args:
             handle: a function that handles an event.
-            conclude: a function that is called when no event of this time is left. It returns False if it had nothing
-                to do. After True, the queue handles the events that the function has added, and calls it again. Each
-                call counts as an event.
+            conclude: a function that is called when no event of this time is left. If it returns False, the instant
+                ends. If it returns True, the queue handles the events that the function has added, and calls it again.
+                Each such call counts as an event, so that ``limit`` also stops a function that never returns False.
 
         Raises:
             SimulationError: if the queue is empty, or the instant has more than ``limit`` events.
@@ -161,15 +174,17 @@ class EventQueue:
         self.now = time
         self.is_in_instant = True
         while True:
-            if heap and heap[0][0] == time:
+            if heap and heap[0][0] == time:  # the next event belongs to this instant
                 _, _, _, _, number, event = heappop(heap)
                 if number in cancelled:
                     cancelled.remove(number)
                     continue
                 handle(event)
-            elif not conclude():
-                self.is_in_instant = False
-                break
+            else:
+                has_done_something = conclude()
+                if not has_done_something:
+                    self.is_in_instant = False
+                    return
             self.handled += 1
             if self.handled > maximum_handled:
                 raise SimulationError(

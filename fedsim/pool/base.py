@@ -1,4 +1,11 @@
-"""The interface of all pools."""
+"""The interface of all pools. A pool does the real training of a run's tasks, in this process or in workers.
+
+A pool has no effect on virtual time. The device models decide when an update arrives, and the simulation waits for the
+pool if the result is not complete by then. So the order of events does not depend on the number of workers, or on
+which of them finishes first.
+
+A simulation gets a pool that is open, and mainly uses :meth:`Pool.submit`, :meth:`Pool.ready` and :meth:`Pool.result`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +27,10 @@ if TYPE_CHECKING:
     from fedsim.problems.evaluating.evaluator import Assistance
 
 BYTES_AT_ONCE = 2**25
-"""Size of the parameters of all tasks of a large model that one process trains ahead of their arrival."""
+"""How far one process trains ahead for a large model: the size of the parameters of all these tasks together.
+
+A result stays in memory until its update arrives in virtual time, so training all tasks at once could fill the memory.
+"""
 
 
 class WorkerTimes(NamedTuple):
@@ -28,11 +38,11 @@ class WorkerTimes(NamedTuple):
 
     workers: int = 0
     training: float = 0.0
-    """The seconds for which they have trained, added up."""
+    """The seconds for which the workers have trained, added up."""
     evaluation_delay: float = 0.0
-    """The seconds for which evaluations have waited for their training."""
+    """The seconds for which evaluations have waited because the workers were training."""
     start_delay: float = 0.0
-    """The seconds for which the run has waited while none of them had started."""
+    """The seconds for which the run has waited while no worker had started."""
 
 
 class Pool(ABC):
@@ -70,16 +80,13 @@ class Pool(ABC):
     thread_safe: bool = False
     graphs: bool = False
     why_no_workers: str = ""
-    """Why all workers were lost, so that the process of the simulation trains the tasks; empty if it does not."""
+    """Why all workers were lost, after which the simulation's own process trains the tasks; empty if they were not."""
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False,
         deterministic: bool = True, thread_safe: bool = False, graphs: bool = False,
     ) -> None:  # fmt: skip
-        try:
-            self.group = "auto" if group == "auto" else check_int("group", group, minimum=1)
-        except ConfigError:
-            raise ConfigError(f"group={group}: must be auto or a whole number >= 1") from None
+        self.group = _check_group(group)
         self.device = check_device("device", device)
         _kernel_for(kernel)  # raises ConfigError if the kernel is unknown or not built
         self.kernel = kernel
@@ -95,7 +102,11 @@ class Pool(ABC):
         return GpuFlags(self.fused_attention, self.deterministic, self.thread_safe, self.graphs)
 
     def identity(self) -> dict[str, Any]:
-        """Return the settings on which the last digits of a run's results depend, as plain values."""
+        """Return the settings on which the last digits of a run's results depend, as plain values.
+
+        On a CPU, a task has the same bits in every pool and in every group, so only the kernel counts. On a GPU, the
+        bits also depend on which tasks are trained together, and on the GPU itself.
+        """
         if self.device == "cpu":
             return {"kernel": _kernel_for(self.kernel)}
         settings = {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
@@ -110,11 +121,13 @@ class Pool(ABC):
 
     def description(self) -> dict[str, Any]:
         """Return a description of this pool for the run's manifest, as plain values."""
-        # The number of a GPU is not in the identity, because it changes no result.
-        return {"name": self.name, "group": self.group} | ({"device": self.device} if ":" in self.device else {})
+        description: dict[str, Any] = {"name": self.name, "group": self.group}
+        if ":" in self.device:  # the number of a GPU, as in cuda:1, changes no result, so the identity lacks it
+            description["device"] = self.device
+        return description
 
     def _assistance(self) -> Assistance:
-        """Return what this pool contributes to the evaluations of its next run."""
+        """Return how the next run's evaluations can use this pool's GPU or C kernel."""
         from fedsim.problems.evaluating.evaluator import Assistance
         from fedsim.training.native import with_fused_layers
 
@@ -133,7 +146,11 @@ class Pool(ABC):
         return None
 
     def _expect_due_times(self, due: Mapping[int, int]) -> None:
-        """Take the virtual times (ns) at which the next submitted tasks are due, by id; none if all are at once."""
+        """Receive the virtual times (ns) at which the updates of the next submitted tasks arrive, by task id.
+
+        A pool with workers can then train those tasks first that the run needs first. ``due`` is empty if the run needs
+        all of them at the same time.
+        """
         return
 
     def _worker_times(self) -> WorkerTimes:
@@ -179,7 +196,19 @@ class Pool(ABC):
         """Release everything that :meth:`open` acquired."""
 
 
+def _check_group(group: int | str) -> int | str:
+    """Return the setting ``group``, or raise a ConfigError that names both of its allowed forms."""
+    if group == "auto":
+        return "auto"
+    try:
+        return check_int("group", group, minimum=1)
+    except ConfigError:
+        raise ConfigError(f"group={group}: must be auto or a whole number >= 1") from None
+
+
 def _kernel_for(setting: str) -> str:
+    """Return the kernel that the setting ``kernel`` chooses on this machine: ``native`` or ``torch``."""
+    # The simulator imports this file, and must not load the code for training with it.
     from fedsim.training.native import kernel_for
 
     return kernel_for(setting)

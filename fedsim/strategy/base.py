@@ -1,4 +1,13 @@
-"""The base class of all strategies, with the event handlers that a simulation calls."""
+"""The base class of all strategies, with the event handlers that a simulation calls.
+
+Begin to read at the event handlers, from :meth:`Strategy.start` to :meth:`Strategy.schedule`. A simple method needs
+only two of them: ``schedule`` gives tasks to clients, and ``on_reply`` uses their updates.
+
+Everything else has a default that suits most methods. The class attributes are *declarations*: facts about a method
+that fedsim cannot read from its code. With them, a run can reject a combination that would give a wrong result, or take
+a shortcut. Some declarations end when a subclass overrides the methods that they describe, because the new code may not
+keep the promise of the old.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +35,12 @@ Integers = NDArray[np.int64]
 
 
 class Cutoff(NamedTuple):
-    """The end of a round: after a number of further updates, or some seconds after its model was ready."""
+    """When the present round ends, and its running tasks are cancelled: at the first of two limits."""
 
     updates: int
+    """The number of further updates that end the round."""
     seconds: float | None
+    """The round's deadline, in seconds from the time at which its model was ready; None for no deadline."""
 
 
 class Workload(NamedTuple):
@@ -62,63 +73,83 @@ class Strategy(Overridable, Recorded):
     """The server's optimizer. It is a copy of the argument, because its state belongs to one run."""
     aggregator: Mean = Mean()
     """The rule that combines updates. It is a copy of the argument, because it may have state, too."""
+
+    # ---- declarations: how updates are combined ------------------------------------------------------
+
     calls_aggregator: ClassVar[bool] = False
-    """True if ``aggregate`` or ``on_reply`` of this class calls ``self.aggregator``; False rejects all rules but the
-    mean. If a subclass overrides one of these methods, the run checks that it still calls the aggregator. For noise
-    by the server, the subclass must also state this again."""
-    works_on_any_device: ClassVar[bool] = False
-    """True if the code of this class also works with tensors on a GPU: it creates its own in :meth:`start` or later, on
-    ``fed.layout.device``, and calls ``.cpu()`` before ``.numpy()``. With the inline pool, the model, the updates and
-    the clients' states then stay on the GPU. A subclass does not inherit this, and must state it again."""
-    all_clients_participate: ClassVar[bool] = False
-    """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
-    publishes_each_update: ClassVar[bool] = False
-    """True if every task in flight may have another version of the model; for the estimate of a run's memory."""
-    clients_compute_model: ClassVar[bool] = False
-    """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
-    miss a round, so devices that go offline or drop out are rejected."""
-    sends_to_peers: ClassVar[bool] = False
-    """True if clients send their models to each other by ``fed.send``, and no updates to the server. Compression, noise
-    and attacks that change updates are then rejected before the run, and not only noticed at the first message."""
-    no_transfer_reason: ClassVar[str | None] = None
-    """Why the published replies of tasks with ``transfer=False`` need no noise, codec or attack; None if they do.
-    A subclass that overrides ``on_reply``, ``aggregate`` or ``schedule`` must state this again."""
-    no_noise_reason: ClassVar[str | None] = None
-    """Why the clients' messages, further uploads, losses or state may lack the noise of ``privacy=gaussian``; None
-    stops a run that uses them. Subclasses must state this again, as they must ``no_transfer_reason``."""
-    mixing_columns_sum_to_one: bool = False
-    """True if gossip steps keep the sum of the vectors, as in push-sum: the columns of the mixing matrix sum to 1, its
-    rows need not, and a sender keeps the share of an offline receiver. Each step reads this when it begins."""
-    sends_other_models: ClassVar[bool] = False
-    """True if the server also sends models that are not its newest one. Downloads can then not be compressed."""
-    clients_choose_steps: ClassVar[bool] = False
-    """True if the clients of a deployment may choose how many local steps their next task has."""
-    needs_local_steps: ClassVar[bool] = False
-    """True if the server chooses or reads the number of local steps. A Flower app without a key for them is then
-    rejected before its nodes connect, and otherwise when the strategy first does so."""
-    adds_noise: ClassVar[bool] = False
-    """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
-    measures_statistics: bool = False
-    """True if the running statistics that clients send do not fit the global model, as when all train narrow models.
-    It is then saved as :attr:`fedsim.Federation.measured_model`, which :meth:`views` should return, too."""
-    takes_architectures: ClassVar[bool] = False
-    """True if clients may have different architectures, see :attr:`fedsim.Federation.architectures`. Strategies whose
-    local rules set ``keeps_all_layers`` take them in any case."""
-    not_private: ClassVar[tuple[str, ...]] = ()
-    """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
+    """True if ``aggregate`` or ``on_reply`` of this class calls ``self.aggregator``. With False, the run rejects every
+    aggregator but the mean, because a robust rule that is never called would protect nothing.
+
+    If a subclass overrides one of these methods, the run checks that it still calls the aggregator. If the server adds
+    noise for privacy, this check is not enough, and the subclass must set the attribute again."""
+    methods_with_replies: ClassVar[tuple[str, ...]] = ("on_reply", "aggregate", "schedule")
+    """The methods that may read replies. An override of one of them may need the single updates, so it switches off
+    the running sums of the base classes' :meth:`weights_on_arrival`."""
+    no_server_reason: ClassVar[str] = "adds no step to its model that an optimizer could change"
+    """Why a server optimizer cannot be used: the end of a message that begins with the strategy's name."""
+    no_aggregator_reason: ClassVar[str] = "needs the weighted mean of all updates"
+    """Why an aggregator cannot be used: the end of a message that begins with the strategy's name."""
+
+    # ---- declarations: who takes part, and what is sent ----------------------------------------------
+
     has_server: ClassVar[bool] = True
     """False if no server takes part, so that its link and its time do not count."""
     works_at_edges: ClassVar[bool] = False
     """True if tasks begin and end at the clients' edge servers, which reach the server by ``fed.send``. The run then
     always has edges. Otherwise tasks pass through the edges, if there are any."""
-    no_server_reason: ClassVar[str] = "adds no step to its model that an optimizer could change"
-    """Why a server optimizer cannot be used: the end of a message that begins with the strategy's name."""
-    no_aggregator_reason: ClassVar[str] = "needs the weighted mean of all updates"
-    """Why an aggregator cannot be used: the end of a message that begins with the strategy's name."""
+    all_clients_participate: ClassVar[bool] = False
+    """True if every client takes part in every round, so that the run's ``cohort`` has no effect."""
+    clients_compute_model: ClassVar[bool] = False
+    """True if clients do not download the model, but compute it from all earlier messages of the server. They cannot
+    miss a round, so devices that go offline or drop out are rejected."""
+    sends_other_models: ClassVar[bool] = False
+    """True if the server also sends models that are not its newest one. Downloads can then not be compressed."""
+    sends_to_peers: ClassVar[bool] = False
+    """True if clients send their models to each other by ``fed.send``, and no updates to the server. Compression, noise
+    and attacks that change updates are then rejected before the run, and not only noticed at the first message."""
+    mixing_columns_sum_to_one: bool = False
+    """True if gossip steps keep the sum of the vectors, as in push-sum: the columns of the mixing matrix sum to 1, its
+    rows need not, and a sender keeps the share of an offline receiver. Each step reads this when it begins."""
+    clients_choose_steps: ClassVar[bool] = False
+    """True if the clients of a deployment may choose how many local steps their next task has."""
+    needs_local_steps: ClassVar[bool] = False
+    """True if the server chooses or reads the number of local steps. In a Flower app, this needs a key under which the
+    app's messages carry that number. With True, an app without such a key is rejected before its nodes connect. With
+    False, it is only rejected when the strategy first chooses or reads the steps."""
+
+    # ---- declarations: privacy -----------------------------------------------------------------------
+
+    adds_noise: ClassVar[bool] = False
+    """True if the server itself adds noise for privacy. The noise follows from the run's seed."""
+    not_private: ClassVar[tuple[str, ...]] = ()
+    """Data that reach the model without the noise of ``privacy``, for the message "epsilon does not cover ..."."""
+    no_transfer_reason: ClassVar[str | None] = None
+    """A task with ``transfer=False`` sends nothing, so its reply bypasses the clients' noise, compression and attacks.
+    This text says why the strategy may publish such replies all the same, for example because the model does not use
+    their tensors; None if there is no such reason.
+    A subclass that overrides ``on_reply``, ``aggregate`` or ``schedule`` must set this again."""
+    no_noise_reason: ClassVar[str | None] = None
+    """The clients' messages, further uploads, losses and state do not get the noise of ``privacy=gaussian``. This text
+    says why the strategy may use them all the same. With None, a run that uses them is stopped.
+    Subclasses must set this again in the same cases as ``no_transfer_reason``."""
+
+    # ---- declarations: models, memory and checkpoints ------------------------------------------------
+
+    measures_statistics: bool = False
+    """True if the running statistics that clients send do not fit the global model, as when all train narrow models.
+    The run then saves :attr:`fedsim.Federation.measured_model` as its model, which :meth:`views` should return, too."""
+    takes_architectures: ClassVar[bool] = False
+    """True if clients may have different architectures, see :attr:`fedsim.Federation.architectures`. Strategies whose
+    local rules set ``keeps_all_layers`` take them in any case."""
+    works_on_any_device: ClassVar[bool] = False
+    """True if the code of this class also works with tensors on a GPU. Such code creates its own tensors in
+    :meth:`start` or later, on ``fed.layout.device``, and calls ``.cpu()`` before ``.numpy()``. With the inline pool,
+    the model, the updates and the clients' states then stay on the GPU. A subclass does not inherit this, because its
+    own code may not keep these rules, and must set it again."""
+    publishes_each_update: ClassVar[bool] = False
+    """True if every task in flight may have another version of the model; for the estimate of a run's memory."""
     no_checkpoint_reason: ClassVar[str | None] = None
     """Why a run of this strategy cannot be saved and resumed; None if it can."""
-    methods_with_replies: ClassVar[tuple[str, ...]] = ("on_reply", "aggregate", "schedule")
-    """The methods that may read replies. Overriding one switches off :meth:`weights_on_arrival` of the base classes."""
 
     def __init__(
         self, local: LocalSGD | None = None, server: PlainStep | None = None, aggregator: Mean | None = None
@@ -127,12 +158,21 @@ class Strategy(Overridable, Recorded):
             raise ConfigError(f"local={local!r}: must be a LocalSGD object")
         if server is not None and (isinstance(server, type) or not callable(server)):
             raise ConfigError(f"server={server!r}: must be a PlainStep object")
-        self.jobs = {"train": local if local is not None else LocalSGD()}
-        self.server = copy.deepcopy(server) if server is not None else PlainStep()
         if aggregator is not None and not isinstance(aggregator, Mean):
             raise ConfigError(f"aggregator={aggregator!r}: must be a Mean object")
-        self.aggregator = copy.deepcopy(aggregator) if aggregator is not None else Mean()
-        if type(self.aggregator) is not Mean and not self.uses_aggregator() and not undeclared_override(self, Strategy):
+        if local is None:
+            local = LocalSGD()
+        if server is None:
+            server = PlainStep()
+        if aggregator is None:
+            aggregator = Mean()
+        self.jobs = {"train": local}
+        self.server = copy.deepcopy(server)
+        self.aggregator = copy.deepcopy(aggregator)
+
+        is_plain_mean = type(self.aggregator) is Mean  # all other rules are subclasses of Mean
+        # A user's override may call the aggregator without a declaration. Then the run checks whether it does.
+        if not is_plain_mean and not self.uses_aggregator() and not undeclared_override(self, Strategy):
             name = type(self).__name__
             rule = type(self.aggregator).__name__
             raise ConfigError(f"aggregator={rule}: {name} {self.no_aggregator_reason}; use the mean")
@@ -148,18 +188,22 @@ class Strategy(Overridable, Recorded):
 
     @property
     def absence_leaves_gap(self) -> bool:
-        """Whether no other client takes the place of an absent one. Otherwise the same noise gives a larger epsilon."""
+        """Whether a round just has one update less if a client is absent, because no other client takes its place.
+
+        This matters for privacy. If another client takes the place, one client's absence changes the sum of the updates
+        by two updates and not by one, so the same noise gives a larger epsilon.
+        """
         return False
 
     # ---- before the run ----------------------------------------------------------------------------
 
     @classmethod
     def own_defaults(cls, given: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the settings with which the strategy learns in a run for which the user has chosen no problem.
+        """Return default settings with which the strategy learns, for a run in which the user has chosen no problem.
 
         The keys are those of the command line: ``problem`` and ``data`` (names of fedsim's choices), ``clients``, and
         settings such as ``local.lr`` or ``problem.client_test``. Settings that the user gives take precedence.
-        ``local.lr`` also holds for any problem of the user's, but only for SGD.
+        A default for ``local.lr`` also applies if the user has chosen a problem, but only if the optimizer is SGD.
 
         Args:
             given: the settings that the user has given, by key. Another optimizer than SGD counts as ``local.lr``.
@@ -182,10 +226,15 @@ class Strategy(Overridable, Recorded):
     def settings_listed_by_client(self) -> set[str]:
         """Return the keys of the settings that are lists with an entry for each client, such as ``local.steps``.
 
-        The run rejects them if it draws other natural clients for each seed.
+        Some data sets come with their own clients, such as writers or sites. If a run draws other ones of these for
+        each seed, a position in a list does not stand for a fixed client, and the run rejects such settings.
         """
-        names, rules = ("lr", "epochs", "steps"), self.jobs.values()
-        return {f"local.{name}" for name in names for rule in rules if isinstance(getattr(rule, name), list)}
+        keys = set()
+        for rule in self.jobs.values():
+            for name in ("lr", "epochs", "steps"):
+                if isinstance(getattr(rule, name), list):
+                    keys.add(f"local.{name}")
+        return keys
 
     def check_federation(self, fed: Federation) -> None:
         """Reject a model or devices that the strategy cannot work with; called before the run writes any file.
@@ -202,23 +251,29 @@ class Strategy(Overridable, Recorded):
     def allowed_concurrency(self, fed: Federation) -> int | Allowance | None:
         """Return how many clients may train at the same time; None if this is unknown.
 
-        The run estimates its memory from this number, which limits nothing and changes no result. An
-        :class:`Allowance` also names the setting that changes it, so that studies and reports can warn if other
-        methods may train more clients. They ignore it if a subclass overrides :meth:`schedule` but not this method.
-        This is also called before :meth:`start`.
+        The number only describes the strategy: it limits nothing and changes no result. The run estimates its memory
+        from it, and may call this method before :meth:`start`.
+
+        An :class:`Allowance` also names the setting that changes the number. With it, studies and reports can warn of
+        a comparison in which some methods may train more clients than others. They ignore the result if a subclass
+        overrides :meth:`schedule` but not this method, because the inherited number may then be wrong.
         """
         if self.all_clients_participate:
             return fed.clients
         return None
 
     def _round_cutoff(self) -> Cutoff | None:
-        """Return when all running tasks will be cancelled, if that is known. It only spares the pool their training."""
+        """Return when all running tasks will be cancelled; None if this is unknown.
+
+        The run uses this only to save real time: the pool need not train tasks whose updates would be too late.
+        """
         return None
 
     def planned_workload(self, rounds: int, cohort: int, clients: Integers, edge_of: Integers | None) -> Workload:
-        """Return the work of a run, for which ``privacy.epsilon`` chooses the noise of ``privacy=examples``.
+        """Return how much each client is expected to train in a run.
 
-        By default a round has ``cohort`` tasks. The nodes of a deployment call this method, too, and have no ``fed``.
+        With ``privacy=examples``, the run chooses its noise so that this work spends ``privacy.epsilon``. By default a
+        round has ``cohort`` tasks. The method gets no ``fed``, because the nodes of a deployment call it, too.
 
         Args:
             rounds: the length of the run.
@@ -242,7 +297,8 @@ class Strategy(Overridable, Recorded):
         if not self.has_server:
             of_server = "network.server_in", "network.server_out", "compute.server_update", "compute.server_step"
             of_edges = "edges.count", "edges.by", "edges.bandwidth", "edges.latency"
-            found |= dict.fromkeys((*of_server, "compute.server_gflops", *of_edges), "without a server")
+            for key in (*of_server, "compute.server_gflops", *of_edges):
+                found[key] = "without a server"
         for rule in self.jobs.values():
             found |= rule.unused_settings()
         if hasattr(self.server, "unused_settings"):  # a plain function has no settings
@@ -259,7 +315,7 @@ class Strategy(Overridable, Recorded):
 
         Compute again what follows from these numbers, such as weights; :class:`ClientTerms` corrects weighted sums.
         This is also called when the first task of such a node has been timed, which changes ``fed.expected_seconds``.
-        Simulated clients never change.
+        The clients of an ordinary simulation never change, so it does not call this method.
 
         Args:
             fed: the federation, with the new numbers.
@@ -326,13 +382,18 @@ class Strategy(Overridable, Recorded):
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> Mapping[str, float]:
         """Return the weight of each tensor of a reply that is only needed in a weighted sum, by name.
 
-        For large models, this is called after ``on_reply`` if the reply still waits. The tensors are added to running
-        sums and freed. ``self.aggregator``, ``weighted_sum`` and ``mean_update`` accept the objects that replace them,
-        if they get all waiting updates in order of arrival, with these weights times any common factor. The next
-        ``fed.publish`` must use all these replies.
+        This saves memory. A server that keeps all updates until the end of a round holds a vector of the model's size
+        for each of them, although it may only need their weighted sum.
 
-        A subclass that overrides one of the :attr:`methods_with_replies` gets all tensors, unless it defines this
-        method again. In a copy of a class, delete this method if you edit how the updates are used.
+        For large models, the run calls this method after ``on_reply`` if the reply still waits. It adds the named
+        tensors to running sums with these weights, and replaces them in the reply by placeholders.
+        ``self.aggregator``, ``weighted_sum`` and ``mean_update`` accept the placeholders on two conditions: they get
+        all waiting updates in the order of their arrival, and their weights are those of this method times any common
+        factor. The next ``fed.publish`` must use all these replies.
+
+        A subclass that overrides one of the :attr:`methods_with_replies` may need the single updates. So it gets all
+        tensors, unless it defines this method again. In a copy of a class, delete this method if you edit how the
+        updates are used.
         """
         return {}
 
@@ -384,7 +445,9 @@ class Strategy(Overridable, Recorded):
 def suggested_time_limit(fed: Federation) -> str | None:
     """Return the settings for a budget of time, such as ``rounds=null time_limit=40``, for a strategy's hint.
 
-    The result is None unless the limit of rounds has ended the run after few updates from each of many busy clients.
+    If all clients train at the same time, ``cohort`` updates arrive very soon. A limit of rounds may then end the run
+    when each client has sent only a few updates, and the method looks worse than it is. In all other cases the result
+    is None.
     """
     at_work = fed.in_flight
     has_many_at_work = round(at_work / fed.cohort) >= 5

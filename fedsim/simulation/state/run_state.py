@@ -47,6 +47,9 @@ class RunState(Federation):
 
     The classes for tasks, messages and evaluations get this object as ``sim``, and strategies get it as ``fed``.
     :class:`~fedsim.simulation.engine.Simulation` adds the tasks, messages and evaluations, and the event loop.
+
+    This is a class of its own so that the modules which ``Simulation`` imports can name the type of ``sim`` without
+    importing ``Simulation``. The attributes without a value here are set by the constructor of ``Simulation``.
     """
 
     strategy: Strategy
@@ -64,30 +67,33 @@ class RunState(Federation):
     it."""
     samples_done = 0
     """Number of training examples processed for all received updates."""
-    loss_sum, loss_count = 0.0, 0
-    """Sum and number of the training losses of the updates that have arrived since the last evaluation."""
+    loss_sum = 0.0
+    """Sum of the training losses of the updates that have arrived since the last evaluation."""
+    loss_count = 0
+    """Number of the losses in :attr:`loss_sum`."""
     staleness_sum = 0
     """Sum of the staleness of all applied updates."""
     stopped: str | None = None
     """Why the run ends after this instant; None if the run continues."""
     warnings: Counter[str]
-    """Number of warnings by kind."""
+    """Number of warnings by topic."""
     special_cases: set[str]
     """The :mod:`~fedsim.core.records.special_cases` that the run has met."""
     picks = 0
     """Number of calls of :meth:`pick`."""
     read_round_limit = False
-    """Whether :attr:`round_limit` was read, so that a longer run might have begun in another way."""
+    """Whether :attr:`round_limit` was read. A strategy that plans with this limit might have made other first rounds in
+    a longer run, so its run cannot simply be continued with a larger budget."""
     trains_from: dict[int, int]
-    """Earliest time at which the next task of a client can begin its training (ns), by client. It is the arrival of the
-    last report for clients that were chosen by :meth:`report_losses`."""
+    """Earliest time at which the next task of a client can begin its training (ns), by client. Only clients that were
+    chosen by their losses have an entry: they wait until the last report of :meth:`report_losses` has arrived."""
     accepted = 0
     """Number of updates that the strategy has passed to :meth:`accept`."""
     examples_at_server: ServerExamples | None = None
-    """:attr:`server_examples`; None if the run has none."""
+    """The examples that :attr:`server_examples` returns; None if the server has none."""
     _version = 0
     _last_measured: tuple[Tensor, Tensor] | None = None
-    """A model, and the same with measured statistics."""
+    """The last model that :meth:`_measured` has measured, and its result."""
 
     @property
     @override
@@ -118,17 +124,23 @@ class RunState(Federation):
     @property
     @override
     def server_examples(self) -> ServerExamples:
-        if (sharing := self.problem.sharing) is not None and sharing.private_names:
+        sharing = self.problem.sharing
+        if sharing is not None and sharing.private_names:  # only the clients have these layers
             raise ConfigError(
                 "problem: this strategy computes with whole models at the server; set problem.private=none and "
                 "problem.buffers=average"
             )
-        return super().server_examples if self.examples_at_server is None else self.examples_at_server
+        if self.examples_at_server is None:
+            return super().server_examples  # raises the error that names the missing setting
+        return self.examples_at_server
 
     @property
     @override
     def architectures(self) -> Sequence[Tensor | slice]:
-        return [each.shared for each in architectures_of(self.problem)] or super().architectures
+        architectures = architectures_of(self.problem)
+        if not architectures:
+            return super().architectures
+        return [each.shared for each in architectures]
 
     @property
     @override
@@ -138,14 +150,24 @@ class RunState(Federation):
     @property
     def saved_model(self) -> Tensor:
         """The published model ``[d]`` as a run saves it; like :attr:`current`, it is never changed."""
-        return self._measured() if self.strategy.measures_statistics else self.current
+        if self.strategy.measures_statistics:
+            return self._measured()
+        return self.current
 
     def _measured(self) -> Tensor:
-        if not (self.version and self.layout.statistics):
+        """Return the current model with running statistics that are measured on training examples.
+
+        This takes forward passes, so each model is measured only once. The initial model keeps its own statistics.
+        """
+        if self.version == 0 or not self.layout.statistics:
             return self.current
-        if self._last_measured is None or self._last_measured[0] is not self.current:
-            self._last_measured = self.current, self._measure(self.current.cpu()).to(self.current.device)
-        return self._last_measured[1]
+        if self._last_measured is not None:
+            model, measured = self._last_measured
+            if model is self.current:  # a published model is replaced and never changed, so `is` suffices
+                return measured
+        measured = self._measure(self.current.cpu()).to(self.current.device)
+        self._last_measured = self.current, measured
+        return measured
 
     @cached_property
     def _measure(self) -> Callable[[Tensor], Tensor]:
@@ -157,7 +179,7 @@ class RunState(Federation):
 
     @abstractmethod
     def computed(self) -> float | None:
-        """Return the gradients of single examples that clients have computed so far; None if this is unknown."""
+        """Return how many gradients of single examples clients have computed so far; None if this is unknown."""
 
     @abstractmethod
     def bytes_moved(self) -> tuple[int, int]:
@@ -195,7 +217,7 @@ class RunState(Federation):
         return len(self.queue)
 
     def note_case(self, case: str) -> None:
-        """Add one of the :attr:`special_cases` of a GPU."""
+        """Add to :attr:`special_cases` something that training on a GPU has met, and warn if it can change results."""
         self.special_cases.add(case)
         if case == NOT_DETERMINISTIC:
             self.announce(
@@ -205,7 +227,7 @@ class RunState(Federation):
             )
 
     def announce(self, text: str, kind: str) -> None:
-        """Log a warning and show it on the terminal, unless the run has had a warning of the same kind."""
+        """Log a warning and show it on the terminal, unless the run has had a warning of the topic ``kind``."""
         if not self.warnings[kind]:
             self.warnings[kind] += 1
             logger.warning("%s", text, extra={"topic": kind})
@@ -215,11 +237,14 @@ _Run = TypeVar("_Run", bound=RunState)
 
 
 def weakly(sim: _Run) -> _Run:
-    """Return a stand-in for a run that does not keep it alive, for objects that the run holds.
+    """Return a weak proxy of a run, by which an object that the run holds can refer back to it.
 
-    With a reference cycle, the run's data would stay in memory until Python's next full collection, which is rare.
+    An ordinary reference would close a cycle. The run's data would then stay in memory after its caller has dropped it,
+    until Python's next full garbage collection, which is rare.
     """
-    proxy: _Run = sim if isinstance(sim, weakref.ProxyType) else weakref.proxy(sim)
+    proxy: _Run = sim
+    if not isinstance(sim, weakref.ProxyType):  # Python cannot make a proxy of a proxy
+        proxy = weakref.proxy(sim)
     return proxy
 
 
@@ -231,8 +256,11 @@ class ClientStates:
     """The tensors that clients keep between their tasks, such as the control variates of SCAFFOLD.
 
     The input of a task contains the state of its client, and the result contains a new state. The new state is stored
-    here if the strategy uses the update, so that workers keep nothing. Until then it is in :attr:`waiting`.
-    Tensors are replaced, and never changed.
+    here if the strategy uses the update. Until then it is in :attr:`waiting`, because the strategy may still reject the
+    update. Workers keep nothing, so any worker can train any client, and a lost worker loses no state.
+
+    Tensors are replaced and never changed, because the inputs of tasks share them, as all clients share the initial
+    state.
 
     With a :attr:`budget`, stored states, results and the inputs of untrained tasks have
     :class:`~fedsim.core.tensors.budget.KeptTensor` objects in place of tensors.
@@ -243,7 +271,8 @@ class ClientStates:
     """
 
     def __init__(self, rules: Mapping[str, LocalSGD], layout: Layout) -> None:
-        self.rules, self.layout = rules, layout
+        self.rules = rules
+        self.layout = layout
         self.stored: dict[int, State] = {}
         """States by client. Clients without a used update are missing: they have the initial state."""
         self.waiting = WaitingStates()
@@ -253,21 +282,27 @@ class ClientStates:
         """The server's device. A stored tensor is in main memory instead if the budget has put it there."""
 
     def move(self, device: torch.device) -> None:
-        """Take another device for the server, before the first task. Local rules still get the CPU's layout."""
+        """Keep the states on another device; called before the first task.
+
+        ``layout`` stays that of the CPU. Local rules make their initial state there, and :attr:`initial` moves it.
+        """
         self.device = device
-        vars(self).pop("initial", None)
+        vars(self).pop("initial", None)  # empties the cache of this property
 
     def of(self, client: int) -> State:
         """Return the state from which the next task of a client starts: that of its newest waiting update, if any."""
         return loaded(self.held(client))
 
     def held(self, client: int) -> State:
-        """Return :meth:`of` without loading its tensors."""
+        """Return the same state as :meth:`of`, but leave on the disk what the budget has moved there."""
         return self.waiting.newest(client, self._accepted(client))
 
     def _accepted(self, client: int) -> State:
+        """Return the state of a client after the last of its updates that the strategy has used."""
         stored = self.stored.get(client)
-        return self.initial if stored is None else stored
+        if stored is None:
+            return self.initial
+        return stored
 
     def store(self, client: int, new: State) -> None:
         """Replace the tensors in a client's state that ``new`` contains; the other tensors stay."""
@@ -276,11 +311,13 @@ class ClientStates:
     def add_waiting(self, client: int, task: int, new: State) -> None:
         """Keep the new state of a task whose update arrives now, until the strategy uses or rejects the update."""
         if new:
-            self.waiting.add(client, task, new, [name for name in new if is_mirrored(name, self.rules.values())])
+            mirrored_names = [name for name in new if is_mirrored(name, self.rules.values())]
+            self.waiting.add(client, task, new, mirrored_names)
 
     def accept(self, client: int, task: int) -> None:
         """Store the state of a task whose update the strategy uses."""
-        if new := self.waiting.accept(client, task):
+        new = self.waiting.accept(client, task)
+        if new:
             self.store(client, new)
 
     def copies(self, name: str) -> dict[int, Tensor]:

@@ -40,6 +40,10 @@ it is online again.
 
 **Client state.** A task starts from the state of its client's newest waiting update. If that update is rejected later,
 the task may be rejected with it (:mod:`fedsim.simulation.state.waiting`).
+
+The usual task passes through ``dispatch``, ``start_dispatched``, ``arrive``, ``apply`` and ``_close``; read these
+first. They run once for every task, and with a small model they are a large part of a run's time. Therefore they test
+for a rare feature before they call its method, also where that method could make the test itself.
 """
 
 from __future__ import annotations
@@ -99,7 +103,7 @@ ARRIVAL = int(Phase.ARRIVAL)
 """``Phase.ARRIVAL`` as a plain number, which is faster to look up; every task uses it."""
 
 TWO_FORMS = "two forms of a local step"
-"""The kind of a ``TaskResult.warning``."""
+"""The topic of the warning in ``TaskResult.warning``, which a run shows only once."""
 
 OUTCOMES = {
     "offline": "dropped",
@@ -123,8 +127,8 @@ class Lifecycle:
         client_states: the tensors that clients keep between their tasks; default: the initial state of each client.
     """
 
-    _timed_steps = staticmethod(timed_steps)
     _measures_times = False
+    """True in deployments and Flower apps, where the times of a task are measured, and not planned at its start."""
 
     def __init__(
         self, sim: AccountedRun, while_training: Callable[[], None], client_states: ClientStates | None = None
@@ -149,36 +153,33 @@ class Lifecycle:
         self._untrained: dict[int, dict[str, Tensor]] = {}
         """Results of :meth:`fedsim.LocalSGD.untrained_payload` by id, if the channel changes the task's update."""
         self._errors: dict[int, TaskError] = {}
-        """Errors of client code by task id, while they have their causes."""
+        """Errors of client code by task id. :meth:`release` removes their causes, whose tracebacks hold the run."""
         self._closed_bytes = 0, 0
         """Bytes that all closed tasks have sent down and up."""
         self.computation: Computation | None = Computation()
-        """None if it is unknown: for the clients of a Flower app, and in a run that has begun without counting it."""
+        """How much the clients have computed. It is None if this is unknown: for the clients of a Flower app, and in a
+        resumed run whose release did not count it."""
         if not counts_computation(sim.problem):
             self.computation = None
         self._plans = Plans()
+        """The planned times of the open tasks, from which :meth:`bytes_moved` and :meth:`computed` get their shares."""
         self._next_id = 0
         self._lost_in_a_row = 0
         """Number of tasks that were lost or cancelled since an update last arrived."""
-        # Slotted availability models only state when a client can start a task, so they do not interrupt running tasks.
-        by_default = "finish" if sim.system.availability.slotted else "lose"
-        self._on_offline = sim.system.faults.on_offline or by_default
+        self._on_offline = _rule_for_offline_clients(sim)
         """What happens to the task of a client that goes offline: ``finish``, ``lose`` or ``pause``."""
         self.server_link = ServerLink(sim.system.network, sim.system.edges, sim.edge_of, sim.strategy.works_at_edges)
-        if sim.strategy.has_server:
-            compute = sim.system.compute
-            counts_flops = compute.server_gflops is not None
-            self.server_queue = ServerQueue(compute.server_update, compute.server_step, counts_flops)
-        else:
-            self.server_queue = ServerQueue(0, 0, False)
+        self.server_queue = _server_queue(sim)
         self._while_training = while_training
         self._large_bytes = large_bytes(sim.layout)
+        """The size of a large model, of which the run keeps as few copies as it can; 0 for other models."""
         self._handover = Handover(self._large_bytes)
         self._gaps = HeapGaps(self._large_bytes, is_driver=True)
         self.sums: dict[str, RunningSum] | None = None
         """The running sums of the updates that wait at the server, by name of the tensor; None if the run has none."""
         self._copies_updates = False
-        """Whether updates are copied out of their stacks. A straggler's would keep the whole stack on the GPU."""
+        """Whether each update gets its own memory. Tasks that are trained together return rows of one tensor, so the
+        update of one straggler would otherwise keep those of its whole group on the GPU."""
 
     def move(self, device: torch.device) -> None:
         """Keep states and updates on a GPU; called before the first task."""
@@ -194,37 +195,44 @@ class Lifecycle:
         """Create tasks; arguments, result and errors are those of :meth:`fedsim.Federation.dispatch`."""
         sim = self.sim
         ids = whole_numbers("clients", clients).tolist()
-        if not isinstance(ids, list):
+        if not isinstance(ids, list):  # `clients` is one number
             ids = [ids]
         if job not in sim.strategy.jobs:
             raise ValueError(f"no job '{job}', the strategy has {sorted(sim.strategy.jobs)}")
+        # Asynchronous strategies dispatch one client at a time, which this short test accepts without the full check.
         is_one_idle_client = len(ids) == 1 and 0 <= ids[0] < sim.clients and ids[0] not in self.of_client
         if not is_one_idle_client:
             self._check_idle(ids)
+
         steps_of = None
         if steps is not None:
             steps_of = _steps_per_task(steps, len(ids))
         start_models = None
+        learns_statistics = False
         if start is not None:
             start_models = self._start_models(start, len(ids))
             if transfer and send_start:
                 sim.channel.reject_compressed_models(type(sim.strategy).__name__)
+            learns_statistics = _learns_own_statistics(sim)
         if ids:
             self.preparation.rule_changes.note_dispatch(sim, job, is_first=not self.dispatched)
-        deadline_ns = None if deadline is None else to_ns(deadline)
+        deadline_ns = None
+        if deadline is not None:
+            deadline_ns = to_ns(deadline)
         arguments = named_tuple(DispatchArguments, (job, tag, sim.queue.now, transfer, send_start, deadline_ns))
+
         architecture_of = self.preparation.architecture_of
         task_ids: list[int] = []
-        learns_statistics = start is not None and _learns_own_statistics(sim)
         for client in ids:
+            position = len(task_ids)
             task = LiveTask(self._next_id, client, arguments)
             if steps_of is not None:
-                task.steps = steps_of[len(task_ids)]
+                task.steps = steps_of[position]
             if start_models is not None:
-                task.start_model = start_models[len(task_ids)]
+                task.start_model = start_models[position]
                 if learns_statistics:
                     task.statistics = task.start_model[-sim.layout.statistics :].clone()
-            if architecture_of is not None:
+            if architecture_of is not None:  # each architecture has its own version of the job
                 task.arguments = arguments._replace(job=job_of(job, architecture_of.item(client)))
             self._open[task.id] = task
             self.of_client[client] = task
@@ -238,13 +246,18 @@ class Lifecycle:
         """Raise a ValueError if a client does not exist, is busy, or is given twice."""
         if ids and not 0 <= min(ids) <= max(ids) < self.sim.clients:
             raise ValueError(f"clients are 0 to {self.sim.clients - 1}, asked for {min(ids)} to {max(ids)}")
-        if len(set(ids)) < len(ids) or not self.of_client.keys().isdisjoint(ids):
+        has_duplicates = len(set(ids)) < len(ids)
+        has_busy_clients = not self.of_client.keys().isdisjoint(ids)
+        if has_duplicates or has_busy_clients:
             counts = Counter(ids)
             busy = min(client for client in ids if client in self.of_client or counts[client] > 1)
             raise ValueError(f"client {busy} has a task already: one live task per client")
 
     def _start_models(self, start: Tensor, count: int) -> Sequence[Tensor]:
-        """Return copies of the models that ``count`` tasks start from."""
+        """Return the model that each of ``count`` tasks starts from.
+
+        The models are copied, because the tasks are trained later, and the strategy may have changed ``start`` by then.
+        """
         size = self.sim.layout.size
         if tuple(start.shape) not in ((size,), (count, size)):
             raise ValueError(f"start has shape {tuple(start.shape)}, needs [{size}] or [{count}, {size}]")
@@ -255,7 +268,6 @@ class Lifecycle:
 
     def start_dispatched(self) -> None:
         """Start all tasks that were dispatched since the last call."""
-        now = self.sim.queue.now
         version = self.sim._version
         online = self.sim.system.availability.online
         dispatched = self.dispatched
@@ -269,18 +281,26 @@ class Lifecycle:
                 reachable.append(task)
                 self.client_states.waiting.begin_task(task.client)
             else:
-                task.status = RUNNING
-                never = now + 1  # the client stops now, so the row in `events` leaves all later times empty
-                task.trains_at = task.uploads_at = task.arrives_at = never
-                self._stop_and_schedule_loss(task, "offline")
+                self._start_offline(task)
         if reachable:
             self._start(reachable)
 
+    def _start_offline(self, task: LiveTask) -> None:
+        """Start a task whose client is offline, and plan its loss."""
+        task.status = RUNNING
+        # The client stops now. It never reaches a later time, so the task's row in `events` leaves these three empty.
+        never = self.sim.queue.now + 1
+        task.trains_at = task.uploads_at = task.arrives_at = never
+        self._stop_and_schedule_loss(task, "offline")
+
     def _start(self, tasks: Sequence[LiveTask]) -> None:
-        """Start tasks whose clients are online."""
+        """Start tasks whose clients are online: copy their inputs, plan their times, and add their events.
+
+        The tasks are not trained here. They wait in ``_handover`` until :meth:`_result` needs the first of them.
+        """
         self.preparation.prepare(tasks, self._train_now)
         now = self.sim.queue.now
-        plan_times(tasks, self.sim.system, now, self._timed_steps)
+        plan_times(tasks, self.sim.system, now, timed_steps)
         if self.server_link.carries_tasks:
             for task in tasks:
                 self.server_link.begin(task)
@@ -307,6 +327,7 @@ class Lifecycle:
         now = self.sim.queue.now
         ready_at = self.server_queue.step_ends_at
         for task in tasks:
+            # `postpone` moves the times after `now - 1`, and so also the end of a download that takes no time.
             task.postpone(now - 1, ready_at - now)
             task.ready_at = ready_at
 
@@ -318,10 +339,11 @@ class Lifecycle:
                 task.postpone(self.sim.queue.now - 1, earliest - task.trains_at)
 
     def _train_now(self, task: LiveTask) -> None:
-        """Train a task before its start, because its duration depends on the result.
+        """Train a task before its times are planned, because its duration depends on the result.
 
-        Clients may choose their number of local steps while they train (``LocalSGD.trains_at_dispatch``). The
-        first task of another rule may be the trial in which its passes are counted.
+        There are two such cases. Clients may choose their number of local steps while they train
+        (``LocalSGD.trains_at_dispatch``). And if a rule does not declare how many passes through the model it makes,
+        its first task is trained early to count them (:mod:`fedsim.simulation.tasks.further_passes`).
         """
         self._train([task])
         result = self._result(task)
@@ -336,7 +358,7 @@ class Lifecycle:
             log_made_steps(self.sim, task, result.steps)
 
     def _schedule_end(self, task: LiveTask) -> None:
-        """Let a running task go on from now until its end or its deadline."""
+        """Add the events for the end and the deadline of a task that starts, stops or continues now."""
         self._handover.plans_changed = True
         self._plans.changed[task.id] = task
         self.carry_on(task, self.sim.queue.now)
@@ -346,8 +368,9 @@ class Lifecycle:
     def carry_on(self, task: LiveTask, now: int) -> None:
         """Add the event that ends a running task: its update arrives, or the server notices that the task is lost.
 
-        If this time depends on the server's link, put the next transfer on the link instead, and call this method again
-        when it has ended. ``now`` may then be after the present instant.
+        If the task shares a limited link of the server, the time of this event is not known yet. This method then puts
+        the task's next transfer on the link, and ``Simulation.next_instant`` calls it again when that transfer has
+        ended. In such a call, ``now`` may be later than the clock.
         """
         if self.server_link.carries_tasks and self.server_link.carry(task, now):
             return
@@ -366,16 +389,22 @@ class Lifecycle:
         deadline = task.arguments.deadline
         queue = self.sim.queue
         if deadline is not None and task.deadline_event is None:
-            due = max(deadline, queue.now + 1)
+            due = max(deadline, queue.now + 1)  # every task takes at least a nanosecond, so that the clock advances
             task.deadline_event = queue.add(due, Phase.TASK_LOST, ("expire", task), task.client, task.id)
 
     # ---- training --------------------------------------------------------------------------------------
     #
-    # A running task waits for its training (it has an input and is in `_handover`), is at the pool (it has an input
-    # only), or is trained (it has a result instead of the input). A task that will be lost has neither.
+    # Whatever the virtual time, a running task is in one of four stages of its real training:
+    #
+    #     stage          task.input   task.result   in `_handover.waiting`
+    #     waiting        yes          no            yes
+    #     at the pool    yes          no            no
+    #     trained        no           yes           no
+    #     will be lost   no           no            no
 
     def _result(self, task: LiveTask) -> TaskResult:
         """Return the result of a task. If this task is not trained yet, train it together with other such tasks."""
+        # Each of the three steps may store the result, and the remaining ones are then skipped.
         if task.result is None:
             tasks = self._handover.choose(self.sim, self.of_client.values(), self.server_link, task)
             if tasks:
@@ -395,7 +424,7 @@ class Lifecycle:
         for task in tasks:
             self._handover.waiting.pop(task.id, None)
             if task.input is not None and task.input.state:
-                task.input.state = loaded(task.input.state)
+                task.input.state = loaded(task.input.state)  # a memory budget may have moved it to the disk
         if pool.trains_in_background:
             pool._expect_due_times(self._handover.due_times(self.sim, tasks))
         with self.sim.stopwatch.part("training"):
@@ -406,8 +435,9 @@ class Lifecycle:
     def _inputs(self, tasks: Iterable[LiveTask]) -> list[TaskInput]:
         """Return the inputs of tasks that go to the pool now."""
         inputs = [task.input for task in tasks if task.input is not None]
+        is_strict = NOT_STRICT not in self.sim.special_cases
         for each in inputs:
-            each.is_strict = NOT_STRICT not in self.sim.special_cases
+            each.is_strict = is_strict
         return inputs
 
     def _fetch_ready(self, tasks: Iterable[LiveTask]) -> None:
@@ -436,6 +466,7 @@ class Lifecycle:
         task.input = None
 
     def _untrained_payload(self, task: TaskInput) -> dict[str, Tensor]:
+        """Return what a task would send without any training; see :meth:`fedsim.LocalSGD.untrained_payload`."""
         rule = self.preparation.rule_changes.rule_of(task, self.sim.strategy.jobs[task.job])
         if not task.start.is_cpu:  # the budget may have put the state into main memory
             task = replace(task, state={name: x.to(task.start.device) for name, x in task.state.items()})
@@ -444,7 +475,11 @@ class Lifecycle:
     # ---- arrival ---------------------------------------------------------------------------------------
 
     def wait_at_server(self, task: LiveTask) -> None:
-        """Put an update that arrives now into the server's queue. It is in time, and its client may go offline."""
+        """Put an update that arrives now into the server's queue.
+
+        The task still counts as running, but it cannot be lost any more: it has met its deadline, and the server has
+        the update even if the client goes offline.
+        """
         task.end_event = None
         task.at_server = True
         self._remove_deadline(task)
@@ -453,7 +488,9 @@ class Lifecycle:
     def arrive(self, task: LiveTask) -> None:
         """Check the update of a task that arrives now, and pass it to the strategy."""
         sim = self.sim
-        result = task.result or self._result(task)
+        result = task.result
+        if result is None:
+            result = self._result(task)
         if result.error is not None:
             self._fail(task, result.error)
             return
@@ -461,6 +498,37 @@ class Lifecycle:
         task.end_event = None
         task.status = ARRIVED
         self._release_client(task)
+        self._count_arrival(task, result)  # before the checks, because an invalid update has cost its work, too
+
+        payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result
+        # If there is nothing to train, all tasks of a job share one result. It needs no check, compression or noise.
+        if result is not self.preparation.known_results.get(task.arguments.job):
+            reason = self._why_invalid(result, self.preparation.specs[task.arguments.job])
+            if reason:
+                sim.warn(f"rejected the result of client {task.client}, task {task.id}: {reason}", "rejected results")
+                self._reject_unasked([task])
+                return
+            payload = self._receive_valid(task, result, payload)
+        if task.arguments.transfer:
+            # The client has this version, so its next compressed download only needs the changes since then.
+            sim.channel.client_versions[task.client] = task.version
+        else:
+            for call in sim.accounts.on_local_result:
+                call(sim, task)
+
+        if task.id in self.client_states.waiting.revoked:  # it began from the state of an update that was rejected
+            self._reject_unasked([task])
+            return
+        self.client_states.add_waiting(task.client, task.id, result.state)
+        reply = Reply(task.view(), task.arrives_at / NS, sim.samples.item(task.client), payload)
+        if self._large_bytes:
+            self._deliver_large(task, result, reply)
+        else:
+            sim.strategy.on_reply(sim, reply)
+
+    def _count_arrival(self, task: LiveTask, result: TaskResult) -> None:
+        """Add a task whose update has arrived to the run's counters of updates, examples and computation."""
+        sim = self.sim
         if result.is_update:
             sim.updates += 1
         if result.steps < task.steps and result.group_size:  # a group size of 0 stands for no training
@@ -472,53 +540,50 @@ class Lifecycle:
         if self.computation is not None:
             self.computation.of_updates += task.computation
         self._lost_in_a_row = 0
-        payload = {**result.payload}  # a copy, because the strategy may change it, and tasks may share a result
-        # If there is nothing to train, all tasks of a job share one result. It needs no check, compression or noise.
-        if result is not self.preparation.known_results.get(task.arguments.job):
-            reason = self._why_invalid(result, self.preparation.specs[task.arguments.job])
-            if reason:
-                sim.warn(f"rejected the result of client {task.client}, task {task.id}: {reason}", "rejected results")
-                self._reject_unasked([task])
-                return
-            if result.loss is not None:
-                sim.loss_sum += result.loss
-                sim.loss_count += 1
-            if sim.channel.has_feedback and task.downloaded is not None:
-                sim.channel.remember_feedback(task.client, task.id)
-            if task.units is None:
-                payload = self._receive(task, payload, sim.channel)
-            else:
-                payload = self._receive_narrow(task, task.units, payload, result)
-        if task.arguments.transfer:  # compressed downloads only contain what has changed since this version
-            sim.channel.client_versions[task.client] = task.version
-        else:
-            for call in sim.accounts.on_local_result:
-                call(sim, task)
-        if task.id in self.client_states.waiting.revoked:
-            self._reject_unasked([task])
-            return
-        self.client_states.add_waiting(task.client, task.id, result.state)
-        reply = Reply(task.view(), task.arrives_at / NS, sim.samples.item(task.client), payload)
-        if self._large_bytes:
-            self._deliver_large(task, result, reply)
-        else:
-            sim.strategy.on_reply(sim, reply)
+
+    def _receive_valid(self, task: LiveTask, result: TaskResult, payload: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Count the training loss of a valid update, and return the tensors that the strategy gets."""
+        sim = self.sim
+        if result.loss is not None:
+            sim.loss_sum += result.loss
+            sim.loss_count += 1
+        if sim.channel.has_feedback and task.downloaded is not None:
+            # Compression changes the client's error feedback. If the update is not used, this change is undone.
+            sim.channel.remember_feedback(task.client, task.id)
+        if task.units is None:
+            return self._receive(task, payload, sim.channel)
+        return self._receive_narrow(task, task.units, payload, result)
 
     def _receive(self, task: LiveTask, payload: dict[str, Tensor], channel: Channel) -> dict[str, Tensor]:
-        """Return what the strategy gets of an update, and keep its running statistics in the task."""
-        at_start, task.statistics = task.statistics, channel.take_statistics(payload)
-        if task.downloaded is not None:
+        """Pass an update through the channel, and return the tensors that the strategy gets.
+
+        Running statistics, such as BatchNorm's, bypass the channel. They are always sent in full, and must have no
+        effect on the norms and distances of updates. So the update gets zeros in their place, and the task keeps them
+        until ``fed.publish`` averages them.
+        """
+        statistics_at_start = task.statistics  # None unless `_learns_own_statistics`
+        statistics = channel.take_statistics(payload)
+        task.statistics = statistics
+        if task.downloaded is not None:  # the run has attacks, noise or compression
             payload = self._transmit(task, payload, task.downloaded, channel)
-        if task.statistics is not None and "model" in payload:
-            payload["model"][-len(task.statistics) :] = task.statistics
-        if at_start is not None and task.statistics is not None and "delta" in payload and task.units is None:
-            payload["delta"] = torch.cat([payload["delta"][: -len(at_start)], task.statistics - at_start])
+        if statistics is None:
+            return payload
+        if "model" in payload:  # a whole model needs its statistics
+            payload["model"][-len(statistics) :] = statistics
+        if statistics_at_start is not None and "delta" in payload and task.units is None:
+            change_of_parameters = payload["delta"][: -len(statistics_at_start)]
+            payload["delta"] = torch.cat([change_of_parameters, statistics - statistics_at_start])
         return payload
 
     def _receive_narrow(
         self, task: LiveTask, units: tuple[Tensor, ...], payload: dict[str, Tensor], result: TaskResult
     ) -> dict[str, Tensor]:
-        """Return :meth:`_receive` of a narrow task. The update and the new state get the size of the whole model."""
+        """Do :meth:`_receive` for a task that has trained only some ``units`` of each hidden layer.
+
+        The update passes through the channel in its narrow size. Then the update and the client's new state are put
+        into vectors of the whole model's size, so that updates of different widths can be combined. The further tensor
+        ``HELD`` marks the numbers that the task has held.
+        """
         submodel = Submodel(self.sim, self.preparation.narrowings[task.arguments.job], units)
         with submodel.channel(task.client) as channel:
             payload = self._receive(task, payload, channel)
@@ -538,18 +603,23 @@ class Lifecycle:
         sim.strategy.on_reply(sim, reply)
         if self.sums is not None and task.status == ARRIVED:
             self._add_to_sums(self.sums, reply)
-        if sim.pool.trains_in_background:  # otherwise this process has a trainer, which does it
+        # Freed vectors leave gaps in the heap. If this process trains the tasks itself, its trainer handles these.
+        if sim.pool.trains_in_background:
             self._gaps.before_tasks(1)
 
     def _add_to_sums(self, sums: dict[str, RunningSum], reply: Reply) -> None:
-        """Add the tensors of a waiting update to the running sums, and replace them by their summands."""
+        """Add the tensors of a waiting update to the running sums, so that the server need not keep each update.
+
+        In the reply, each tensor is replaced by a placeholder for its part of the sum; see
+        :meth:`fedsim.Strategy.weights_on_arrival`.
+        """
         strategy = self.sim.strategy
         payload: dict[str, Any] = reply.payload
         for name, weight in strategy.weights_on_arrival(self.sim, reply).items():
             vector = payload[name]
             dtype = vector.dtype
             norm = np.nan
-            if isinstance(strategy.aggregator, PrivateMean):
+            if isinstance(strategy.aggregator, PrivateMean):  # it could not clip single updates in a sum
                 vector, norm = strategy.aggregator.clipped(vector)
             if name not in sums:
                 sums[name] = RunningSum(widened(torch.zeros_like(vector)), dtype)
@@ -641,7 +711,7 @@ class Lifecycle:
             SimulationError: after very many such tasks in a row, because the run may never end.
         """
         self._lost_in_a_row += 1
-        # Enough for 100 losses of every client, and not too few with a small number of clients.
+        # The limit allows 100 losses of every client. Its constant part is for runs with few clients.
         if self._lost_in_a_row > 10_000 + 100 * self.sim.clients:
             raise SimulationError(
                 f"the last {self._lost_in_a_row} tasks were all lost without one result (the last one: "
@@ -658,8 +728,9 @@ class Lifecycle:
         now = self.sim.queue.now
         self._halt(task)
         task.awaited = ()
-        # Otherwise the client has finished, or has stopped before for another reason.
-        if not task.at_server and (task.stops_at is None or task.stops_at > now):
+        # A client that has delivered its update, or has stopped before for another reason, keeps its recorded times.
+        has_stopped_before = task.stops_at is not None and task.stops_at <= now
+        if not task.at_server and not has_stopped_before:
             task.stops_at = task.active_until(now)
             task.why_lost = why
         if self._handover.is_at_pool(task):
@@ -668,7 +739,7 @@ class Lifecycle:
         task.input = task.result = None
 
     def _halt(self, task: LiveTask) -> bool:
-        """Undo :meth:`carry_on`; return False if the task was halted already."""
+        """Remove the event or transfer that :meth:`carry_on` has added, and return False if the task had neither."""
         self._plans.changed[task.id] = task
         if task.end_event is None:
             return self.server_link.release(task, self.sim.queue.now)
@@ -707,12 +778,14 @@ class Lifecycle:
             if task is None or task.status != RUNNING or task.at_server:
                 continue
             self.server_link.update_plan(task, now)
-            if task.stops_at is not None and task.stops_at <= now:
+            if task.stops_at is not None and task.stops_at <= now:  # it is lost already, but the server has not noticed
                 continue
             if self._on_offline == "lose":
                 self._stop_and_schedule_loss(task, "interrupted")
-            elif self._halt(task):  # on_offline=pause: `came_online` lets it go on
-                task.paused_at = now
+            else:  # pause the task until `came_online` continues it
+                was_under_way = self._halt(task)
+                if was_under_way:
+                    task.paused_at = now
 
     def came_online(self, clients: NDArray[np.int64]) -> None:
         """Continue the paused tasks of clients that come online now."""
@@ -723,6 +796,7 @@ class Lifecycle:
                     call(self.sim, task)
                 paused_at = task.paused_at
                 task.paused_at = None
+                # Until `ready_at` the task would have waited for the server's step anyway, so that time delays nothing.
                 pause = self.sim.queue.now - max(paused_at, task.ready_at)
                 task.postpone(paused_at, max(0, pause))
                 self._schedule_end(task)
@@ -737,10 +811,10 @@ class Lifecycle:
             version: version of the model that the updates are applied to.
         """
         if self.sums:
-            self.sums = {}
+            self.sums = {}  # a published model must use all updates in the running sums
         for reply in replies:
             task = self._store_state(reply)
-            if task.result is not None and not task.result.is_update:
+            if task.result is not None and not task.result.is_update:  # such as an evaluation in a Flower app
                 self._close(task, "answered")
                 continue
             self.sim.staleness_sum += version - task.version
@@ -753,7 +827,7 @@ class Lifecycle:
         task.result = task.downloaded = None
 
     def _store_state(self, reply: Reply) -> LiveTask:
-        """Make the state and the feedback vectors final that a used update has left, and return its task."""
+        """Make the client's state and error feedback after a used update permanent, and return the update's task."""
         task = self._arrived_task(reply)
         self.client_states.accept(task.client, task.id)
         self.sim.channel.settle_feedback(task.client, task.id, is_used=True)
@@ -761,12 +835,14 @@ class Lifecycle:
 
     def record(self, reply: Reply, values: Mapping[str, Any]) -> None:
         """Keep values for the row of an update's task; see :meth:`fedsim.Federation.record`."""
-        if (task := self._open.get(reply.task.id)) is None:
+        task = self._open.get(reply.task.id)
+        if task is None:
             raise ValueError(
                 f"fed.record({', '.join(values)}): the update of task {reply.task.id} was used or rejected before; "
                 "record its values before fed.publish, fed.reject or super().on_reply"
             )
-        task.recorded = (task.recorded or {}) | recorded_numbers(self.log, values)
+        earlier = task.recorded or {}
+        task.recorded = earlier | recorded_numbers(self.log, values)
 
     def waiting(self) -> list[int]:
         """Return the client of each update that waits at the server, neither used nor rejected yet."""
@@ -786,16 +862,30 @@ class Lifecycle:
             return
         task = self._arrived_task(reply)
         if states.is_irrevocable(task.client, task.id):
-            error = self._use_of_rejected_state(reply)
-            if not needs_seeding(*self.sim.strategy.jobs.values()):  # the included rules declare their state
-                raise error
-            self.sim.announce(str(error), "updates from rejected state")
-        self._close_unused(task, "late" if why == "late" else "rejected")
+            self._report_irrevocable_state(reply)
+        if why == "late":
+            self._close_unused(task, "late")
+        else:
+            self._close_unused(task, "rejected")
+        # Later updates of the client may have been computed from the state that is dropped now.
         later_updates = states.reject(task.client, task.id, self._running_task(task.client))
         self._reject_unasked([self._open[task_id] for task_id in later_updates])
 
+    def _report_irrevocable_state(self, reply: Reply) -> None:
+        """Report that the strategy rejects an update after it has used a later one that began from its state.
+
+        This is wrong if the server mirrors that state, as SCAFFOLD's server does with the control variates. fedsim's
+        own rules declare which state is mirrored, so for them it is an error. The state of a user's rule counts as
+        mirrored unless the rule says otherwise, so the run may be right, and only gets a warning.
+        """
+        error = self._use_of_rejected_state(reply)
+        has_rule_of_user = needs_seeding(*self.sim.strategy.jobs.values())
+        if not has_rule_of_user:
+            raise error
+        self.sim.announce(str(error), "updates from rejected state")
+
     def _reject_unasked(self, tasks: Sequence[LiveTask]) -> None:
-        """Reject updates that have arrived, without a call of the strategy, and call its ``on_lost``."""
+        """Reject updates that have arrived, although the strategy has not asked for it, and call its ``on_lost``."""
         for task in tasks:
             self._close_unused(task, "rejected")
         for task in tasks:
@@ -805,12 +895,20 @@ class Lifecycle:
         """Close the task of an update that has arrived and is not used, and roll back the client's feedback vectors."""
         self._close(task, outcome)
         is_rolled_back = self.sim.channel.settle_feedback(task.client, task.id, is_used=False)
-        if is_rolled_back and (running := self._running_task(task.client)) is not None:
-            self.client_states.waiting.revoked.add(running)  # a real client would send the rest of this update with it
+        if not is_rolled_back:
+            return
+        # A real client that is already at its next task still has the old feedback, and would send the compression
+        # error of the unused update with its next one. So that task is rejected, too.
+        running = self._running_task(task.client)
+        if running is not None:
+            self.client_states.waiting.revoked.add(running)
 
     def _running_task(self, client: int) -> int | None:
+        """Return the id of the client's running task; None if it has none."""
         task = self.of_client.get(client)
-        return task.id if task is not None and task.status == RUNNING else None
+        if task is None or task.status != RUNNING:
+            return None
+        return task.id
 
     def _use_of_rejected_state(self, reply: Reply) -> ConfigError:
         return ConfigError(
@@ -821,6 +919,7 @@ class Lifecycle:
         )
 
     def _arrived_task(self, reply: Reply) -> LiveTask:
+        """Return the task of a reply, and raise an error unless its update still waits to be used or rejected."""
         task = self._open.get(reply.task.id)
         if task is not None and task.status == ARRIVED:
             return task
@@ -835,17 +934,18 @@ class Lifecycle:
             down = task.down_bytes
             up = task.up_bytes
             computed = task.computation
-        else:
+        else:  # the task has ended early, so only a part of its work and bytes counts
             computed = task.computed(now)
             down, up = task.transferred(now, self.sim.system.network)
             if self._has_uploaded(task, up):
-                self.sim.channel.count_upload(task.client)
+                self.sim.channel.count_upload(task.client)  # even a part of an update spends privacy
         if self._untrained:
             self._untrained.pop(task.id, None)
         closed_down, closed_up = self._closed_bytes
         self._closed_bytes = closed_down + down, closed_up + up
         if self.computation is not None:
             self.computation.ended += computed
+
         row = task.row(now, outcome, (down, up), applied_version)
         if task.recorded:
             row = with_recorded(self.log, row, task.recorded)
@@ -853,13 +953,18 @@ class Lifecycle:
         for call in self.sim.accounts.on_task_close:
             call(self.sim, task, outcome)
         self.outcomes[outcome] += 1
+
         task.status = CLOSED
         task.result = None
         del self._open[task.id]
         self._plans.remove(task)
 
     def _has_uploaded(self, task: LiveTask, up_bytes: int) -> bool:
-        """Return whether observers may see a part of an update that has not arrived, after ``up_bytes`` of it."""
+        """Return whether a part of an update that has not arrived may have left its client.
+
+        In a simulation, ``up_bytes`` have left it. A deployment overrides this method, because a node replies to every
+        task that it gets, even if the server no longer waits.
+        """
         return up_bytes > 0
 
     def finish(self, failed: int | None) -> None:
@@ -870,7 +975,10 @@ class Lifecycle:
                 ended without such an error.
         """
         for task in list(self.open_tasks()):
-            self._close(task, "failed" if task.id == failed else "pending")
+            if task.id == failed:
+                self._close(task, "failed")
+            else:
+                self._close(task, "pending")
 
     def release(self) -> None:
         """Undo the reference cycles of tasks, which would keep their tensors. The run cannot go on afterwards."""
@@ -898,16 +1006,19 @@ class Lifecycle:
         return down, up
 
     def computed(self) -> float | None:
-        """Return the gradients of single examples that clients have computed so far; None if this is unknown."""
+        """Return how many gradients of single examples clients have computed so far; None if this is unknown."""
         if self.computation is None:
             return None
         total = self.computation.until(self.sim.queue.now)
         if self._open:
             total += self._present_plans().computed(self.sim.queue.now)
-        return round(total, 3)  # sums of thirds have rounding errors, by which the total might fall
+        # A forward pass counts as a third of a gradient. Rounding errors in sums of thirds could let the total fall.
+        return round(total, 3)
 
     def _present_plans(self) -> Plans:
-        if self.server_link.carries_tasks or self._measures_times:  # any plan may have changed
+        """Return the planned times of the open tasks as of now."""
+        # A shared link, or the times that a deployment measures, may change any plan without noting it in `_plans`.
+        if self.server_link.carries_tasks or self._measures_times:
             self._plans = Plans(self.open_tasks())
         return self._plans
 
@@ -916,7 +1027,9 @@ class Lifecycle:
     def snapshot(self) -> dict[str, Any]:
         """Return the state for :meth:`restore`. Its objects are shared with the run, not copied.
 
-        Tasks that a CPU still trains are trained again after a restart. A GPU's would get other stacks, so this waits.
+        If workers still train a task on a CPU, the checkpoint has its input, and a resumed run trains it again, with
+        the same bits. On a GPU, the last bits depend on which tasks are trained together, and a resumed run would form
+        other groups. So for a GPU this method waits for the results.
         """
         self._fetch_ready(task for task in self._open.values() if self._handover.is_at_pool(task))
         if self.sim.pool.trains_in_background and self.sim.pool.device != "cpu":
@@ -967,15 +1080,35 @@ class Lifecycle:
         vars(self.server_link).update(snapshot["server_link"])
         vars(self.server_queue).update(snapshot["server_queue"])
         self.log.add_columns(snapshot["columns"])
-        for table in rows:  # the first one may have got further columns after the checkpoint
+        for table in rows:  # `fed.record` may have added columns to the files after the checkpoint
             self.log.add_columns(table.column_names)
         self.log.load(rows, snapshot["later_rows"])
+
+
+def _rule_for_offline_clients(sim: AccountedRun) -> str:
+    """Return the setting ``faults.on_offline``, or its default for the run's availability model."""
+    if sim.system.faults.on_offline:
+        return sim.system.faults.on_offline
+    if sim.system.availability.slotted:
+        # Such a model only states when a client can start a task, so it does not interrupt running tasks.
+        return "finish"
+    return "lose"
+
+
+def _server_queue(sim: AccountedRun) -> ServerQueue:
+    """Return the queue in which updates wait while the server is busy."""
+    if not sim.strategy.has_server:
+        return ServerQueue(update_seconds=0, step_seconds=0)
+    compute = sim.system.compute
+    return ServerQueue(compute.server_update, compute.server_step, has_other_work=compute.server_gflops is not None)
 
 
 def _learns_own_statistics(sim: AccountedRun) -> bool:
     """Return whether ``delta`` has the change of the running statistics for tasks with a start model of their own.
 
-    The strategy's own models learn them only in this way. A robust rule must not see them in norms and distances.
+    Usually ``delta`` has zeros there, and ``fed.publish`` averages the statistics of the global model. A strategy with
+    ``own_models``, such as one for each cluster, only adds ``delta`` to them, so their statistics would never change.
+    With a robust aggregator the zeros stay, because statistics must have no effect on its norms and distances.
     """
     strategy = sim.strategy
     has_own_models = strategy.redefines(Strategy, "own_models")
