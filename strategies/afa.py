@@ -57,6 +57,7 @@ from fedsim import (
 )
 
 MAX_AUTO_LR = 0.3
+"""The largest eta that ``server_lr=auto`` chooses."""
 
 
 class AfaCd(Strategy):
@@ -75,10 +76,13 @@ class AfaCd(Strategy):
     """
 
     clients_choose_steps = True  # in a deployment; in a simulation max_steps sets their number
-    good_rate_times_staleness = 1.0  # c; measured with 50 and 100 clients on the default problem
-    tasks_counted, tasks_counted_at = 0, -1.0  # A, and the time at which it was counted
-    sum_of_auto_rates = 0.0
     works_on_any_device = True
+
+    # For server_lr=auto:
+    good_rate_times_staleness = 1.0  # c; measured with 50 and 100 clients on the default problem
+    tasks_counted = 0  # A, the number of tasks in flight
+    tasks_counted_at = -1.0  # the time at which A was counted
+    sum_of_auto_rates = 0.0  # for the metric server_rate_mean
 
     def __init__(
         self,
@@ -91,13 +95,18 @@ class AfaCd(Strategy):
         weighting: str = "uniform",
         schedule_server_lr: bool = True,
     ) -> None:
-        super().__init__((local if local is not None else LocalSGD()).replace(uploads="gradient"), server)
+        if local is None:
+            local = LocalSGD()
+        # Clients send their mean gradient G_i, and not the change of their model. The change grows with the number of
+        # steps, which each client chooses for itself, so clients that make many steps would dominate.
+        super().__init__(local.replace(uploads="gradient"), server)
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
-        self.server_lr: float | str
-        try:
-            self.server_lr = "auto" if server_lr == "auto" else check_number("server_lr", server_lr, above=0)
-        except ConfigError as error:
-            raise ConfigError(f"{error}, or auto") from None
+        self.server_lr: float | str = "auto"
+        if server_lr != "auto":
+            try:
+                self.server_lr = check_number("server_lr", server_lr, above=0)
+            except ConfigError as error:
+                raise ConfigError(f"{error}, or auto") from None
         self.buffer_size = check_optional_int("buffer_size", buffer_size, minimum=1)
         self.max_steps = check_int("max_steps", max_steps, minimum=1, maximum=10**9)
         self.pause = check_number("pause", pause, minimum=0, maximum=1e9)
@@ -105,37 +114,23 @@ class AfaCd(Strategy):
         self.arrived: list[Reply] = []
         """Updates since the last server step."""
 
-    @override
-    def allowed_concurrency(self, fed: Federation) -> int:
-        return fed.clients
-
-    @override
-    def unused_settings(self) -> dict[str, str]:
-        steps = self.jobs["train"].steps
-        found = {**super().unused_settings(), "selection": "because all available clients train"}
-        if steps is None:
-            return {**found, "local.epochs": f"with strategy.max_steps={self.max_steps}"}
-        return {**found, "strategy.max_steps": f"with local.steps={steps}"}
-
-    @override
-    def planned_workload(
-        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
-    ) -> Workload:
-        workload = super().planned_workload(rounds, cohort, clients, edge_of)
-        if (rule := self.jobs["train"]).steps is not None:
-            return workload
-        return workload._replace(longest_task=rule.replace(steps=self.max_steps), steps_vary=self.max_steps > 1)
+    # ---- the clients' decisions ----------------------------------------------------------------------
 
     def start(self, fed: Federation) -> None:
         """Set the number of tasks of each client to 0."""
         self.tasks = np.zeros(fed.clients, dtype=np.int64)
-        """Number of tasks of each client, including one that begins after a pause."""
+        """Number of tasks of each client, including one that begins after a pause. A client's pauses and steps are
+        drawn by this number, so they do not depend on what the other clients do."""
         self.pausing = np.zeros(fed.clients, dtype=np.bool_)
         """True for clients that pause before their next task."""
 
     def schedule(self, fed: Federation) -> None:
-        """Let each idle client begin its next task, now or after a pause."""
-        idle = np.flatnonzero(fed.online & ~fed.busy & ~self.pausing)  # fed.idle() would list all that pause
+        """Let each idle client begin its next task, now or after a pause.
+
+        In the paper, the server chooses no clients: each client decides when it takes part, and how many steps it
+        makes. Here the strategy simulates these decisions by random pauses and random numbers of steps.
+        """
+        idle = np.flatnonzero(fed.online & ~fed.busy & ~self.pausing)  # fed.idle() would include pausing clients
         idle = idle[fed.samples[idle] > 0]
         if not len(idle):
             return
@@ -150,43 +145,67 @@ class AfaCd(Strategy):
 
     def on_timer(self, fed: Federation, timer: Timer) -> None:
         """End a client's pause, and begin its task. If it is offline, :meth:`schedule` begins one later."""
-        client = timer.tag[1]
+        client = timer.tag[1]  # the tag is ("pause", client)
         self.pausing[client] = False
         if fed.online[client]:
             self.begin_tasks(fed, np.array([client]))
 
     def begin_tasks(self, fed: Federation, clients: NDArray[np.int64]) -> None:
-        """Give a task to each client, with K drawn from 1 to ``max_steps``."""
+        """Give a task to each client, with K drawn from 1 to ``max_steps`` unless the local rule has fixed steps."""
         steps = None
         if self.jobs["train"].steps is None:
-            uniform = fed.rng("local steps", clients, self.tasks[clients]).uniform()  # [k], above 0
+            uniform = fed.rng("local steps", clients, self.tasks[clients]).uniform()  # above 0, so K is at least 1
             steps = np.ceil(self.max_steps * uniform).astype(np.int64)
         fed.dispatch(clients, steps=steps)
+
+    # ---- the server's step ---------------------------------------------------------------------------
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Store the update; after every m updates publish x <- x - eta G."""
         self.arrived.append(reply)
-        if fed.now != self.tasks_counted_at:  # once per instant: the count falls to 0 if all updates arrive together
-            self.tasks_counted, self.tasks_counted_at = fed.in_flight + 1, fed.now
-        if len(self.arrived) >= (self.buffer_size or fed.cohort):
-            step = self.server(-self.rate_of_server_step(fed) * self.gradient(fed))  # self.server is the optimizer
-            if self.schedule_server_lr:
-                step = step * self.jobs["train"].schedule((fed.updates - 1) // fed.cohort)
-            fed.publish(fed.model + step, used=self.arrived)
-            self.arrived = []
+        self._count_tasks_in_flight(fed)
+        m = self.buffer_size or fed.cohort
+        if len(self.arrived) < m:
+            return
+
+        step = -self.rate_of_server_step(fed) * self.gradient(fed)
+        step = self.server(step)  # the server's optimizer; the default leaves the step as it is
+        if self.schedule_server_lr:
+            # G has the local rate divided out. Without this factor, a decay of that rate would shorten the steps of
+            # the methods in a comparison that send model changes, but not those of AFA.
+            round_of_last_update = (fed.updates - 1) // fed.cohort
+            step = step * self.jobs["train"].schedule(round_of_last_update)
+        fed.publish(fed.model + step, used=self.arrived)
+        self.arrived = []
 
     def gradient(self, fed: Federation) -> Tensor:
         """Return G = sum_{i in M} w_i G_i."""
         return mean_update(self.arrived, self.weighting, "gradient")
 
     def rate_of_server_step(self, fed: Federation) -> float:
-        """Return eta; for ``auto`` this is min(0.3, c m / A). Call this once for each step."""
+        """Return eta; for ``auto`` this is min(0.3, c m / A).
+
+        With A tasks in flight, an update is about A / m versions old. AFA does not discount stale updates, so ``auto``
+        divides the rate by this staleness. Call this once for each step, because it adds up the rates for a metric.
+        """
         if not isinstance(self.server_lr, str):
             return self.server_lr
         m = self.buffer_size or fed.cohort
         rate = min(MAX_AUTO_LR, self.good_rate_times_staleness * m / self.tasks_counted)
         self.sum_of_auto_rates += rate
         return rate
+
+    def _count_tasks_in_flight(self, fed: Federation) -> None:
+        """Set A, at the first update of an instant.
+
+        Equally fast clients finish in the same instant, and only get their next tasks at its end. A count at a later
+        update of that instant would be too low, and could fall to 0.
+        """
+        if fed.now != self.tasks_counted_at:
+            self.tasks_counted = fed.in_flight + 1  # with the task whose update has just arrived
+            self.tasks_counted_at = fed.now
+
+    # ---- what the run reads from the strategy --------------------------------------------------------
 
     @override
     def metrics(self, fed: Federation) -> Mapping[str, float]:
@@ -197,11 +216,36 @@ class AfaCd(Strategy):
 
     @override
     def hint_after_run(self, fed: Federation) -> str | None:
-        """Return advice if there is a better budget."""
-        if budget := suggested_time_limit(fed):
-            took = f"{fed.updates} updates took only {fed.now:.2g} virtual seconds"
-            return f"all clients train at once, so {took}; try {budget}"
-        return None
+        """Suggest a limit of time if the limit of rounds has ended the run after few updates from each client."""
+        budget = suggested_time_limit(fed)
+        if budget is None:
+            return None
+        took = f"{fed.updates} updates took only {fed.now:.2g} virtual seconds"
+        return f"all clients train at once, so {took}; try {budget}"
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int:
+        return fed.clients
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        steps = self.jobs["train"].steps
+        found = {**super().unused_settings(), "selection": "because all available clients train"}
+        if steps is None:
+            found["local.epochs"] = f"with strategy.max_steps={self.max_steps}"
+        else:
+            found["strategy.max_steps"] = f"with local.steps={steps}"
+        return found
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        workload = super().planned_workload(rounds, cohort, clients, edge_of)
+        rule = self.jobs["train"]
+        if rule.steps is not None:
+            return workload
+        return workload._replace(longest_task=rule.replace(steps=self.max_steps), steps_vary=self.max_steps > 1)
 
 
 class AfaCs(AfaCd):
@@ -218,22 +262,36 @@ class AfaCs(AfaCd):
         """Begin with G_j = 0 for all clients."""
         super().start(fed)
         self.G: dict[int, Tensor] = {}
-        # In double precision, because the rounding errors of all updates stay in the sum.
+        """The latest G_j of each client that has sent one; with sample weights, n_j G_j."""
+        # Adding up all G_j for each step would take N vector operations, so the sum is corrected at each update. The
+        # rounding errors of all corrections stay in it, which is why it has double precision.
         self.G_sum = fed.layout.zeros().double()
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Replace the client's G_i, or for sample weights n_i G_i; after every m updates publish x <- x - eta G."""
-        new = widened(reply["gradient"]) * (reply.samples if self.weighting == "samples" else 1)
+        weight = 1
+        if self.weighting == "samples":
+            weight = reply.samples
+        new = widened(reply["gradient"]) * weight
         old = self.G.get(reply.client)
-        self.G_sum += new if old is None else new.to(torch.float64, copy=True).sub_(old)
+        if old is None:
+            self.G_sum += new
+        else:
+            self.G_sum += new.to(torch.float64, copy=True).sub_(old)  # new - old, in place to save a vector
         self.G[reply.client] = new
         self._continue_as_afa_cd(fed, reply)
 
     def _continue_as_afa_cd(self, fed: Federation, reply: Reply) -> None:
-        # Here, super() keeps its meaning if `on_reply` is pasted into a subclass.
+        # This call has its own method so that you can paste `on_reply` into a subclass and edit it. There, super()
+        # would be AfaCs, whose `on_reply` would undo your edit.
         super().on_reply(fed, reply)
 
     def gradient(self, fed: Federation) -> Tensor:
         """Return G = sum_j p_j G_j."""
-        total = fed.samples.sum() if self.weighting == "samples" else np.count_nonzero(fed.samples)
-        return (self.G_sum / int(total)).to(fed.layout.dtype)
+        # The mean is over all clients, not only over those that have sent an update. So each client has the same p_j
+        # however often it takes part, which removes AFA-CD's bias towards frequent clients.
+        if self.weighting == "samples":
+            total = int(fed.samples.sum())
+        else:
+            total = int(np.count_nonzero(fed.samples))
+        return (self.G_sum / total).to(fed.layout.dtype)

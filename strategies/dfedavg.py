@@ -55,6 +55,9 @@ class DFedAvg(Peers):
         merge_until: last round that ends with the mean of all models; null for the last one of the run.
     """
 
+    # The base class runs a round: all peers train their own models, and `mix` starts one gossip step. This class adds
+    # the further steps. The local steps are those of the local rule, so DFedSAM-MGS needs no code of its own.
+
     works_on_any_device = True
 
     def __init__(
@@ -77,6 +80,73 @@ class DFedAvg(Peers):
         self.hub = 0
         """The peer that collects all models in a merge."""
 
+    # ---- the algorithm -------------------------------------------------------------------------------
+
+    def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
+        """Start the next gossip step z^(q+1) = W z^(q), or end the round after the last one.
+
+        Multiplying once by W^Q would give the same models if all peers are online. But a peer can only pass on what it
+        has received, so the Q steps are separate exchanges, each of which takes its time and its bytes.
+        """
+        steps_of_round = self.gossip
+        if self.merges:
+            steps_of_round = 2  # to the hub, and back
+        self.gossip_done += 1
+        if self.gossip_done < steps_of_round:
+            self.mix_again(fed, vectors)
+        else:
+            self.gossip_done = 0
+            self._end_round_as_peers(fed, vectors, tag)
+
+    def _end_round_as_peers(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
+        # This call has its own method so that you can paste `on_exchange` into a subclass and edit it. There, super()
+        # would be DFedAvg, whose `on_exchange` would count the step a second time.
+        super().on_exchange(fed, vectors, tag)  # publishes the mean, and lets the next round begin
+
+    # ---- rounds that end with the mean of all models -------------------------------------------------
+
+    @property
+    def merges(self) -> bool:
+        """Whether this round ends with the mean of all models."""
+        round = self.finished + 1  # the settings count rounds from 1
+        if self.merge_from == 0 or round < self.merge_from:
+            return False
+        return self.merge_until is None or round <= self.merge_until
+
+    def mix(self, fed: Federation, models: Tensor) -> None:
+        """Start the first gossip step of a round. In a merge, the hub forms the mean of all models."""
+        if not self.merges:
+            super().mix(fed, models)
+            return
+        # A merge is two gossip steps with special matrices, so that its messages take time and bytes like all others.
+        self.hub = int(fed.online.argmax())  # the first peer that is online
+        self.exchange(fed, models, self._mean_at_hub(fed.online))
+
+    def mix_again(self, fed: Federation, models: Tensor) -> None:
+        """Start the next gossip step. In a merge, all peers that are online get the model of the hub."""
+        if not self.merges:
+            super().mix_again(fed, models)
+            return
+        self.exchange(fed, models, self._copies_from_hub(fed.online))
+
+    def _mean_at_hub(self, online: NDArray[np.bool_]) -> Tensor:
+        """Return the mixing matrix with which the hub takes the mean of the online peers; others keep their models."""
+        merged = np.union1d(np.flatnonzero(online), self.hub)  # the hub needs an entry even if no peer is online
+        others = np.delete(np.arange(len(online)), self.hub)
+        # The entries (i, i) = 1 of the other peers, and then the entries (hub, j) of the mean.
+        rows = np.append(others, np.full_like(merged, self.hub))
+        columns = np.append(others, merged)
+        weights = np.append(np.ones(len(others)), np.full(len(merged), 1 / len(merged)))
+        return sparse_matrix(rows, columns, weights)
+
+    def _copies_from_hub(self, online: NDArray[np.bool_]) -> Tensor:
+        """Return the mixing matrix with which online peers take the hub's model, and offline peers keep their own."""
+        peers = np.arange(len(online))
+        senders = np.where(online, self.hub, peers)
+        return sparse_matrix(peers, senders, np.ones(len(online)))
+
+    # ---- checks before the run -----------------------------------------------------------------------
+
     @override
     def require_fixed_graph(self, because: str) -> None:
         super().require_fixed_graph(because)
@@ -86,57 +156,21 @@ class DFedAvg(Peers):
     @override
     def check_federation(self, fed: Federation) -> None:
         super().check_federation(fed)
-        # A run that reads the limit cannot be continued with a larger budget.
-        if self.merge_from and fed.round_limit is not None and self.merge_from > fed.round_limit:
+        # Return before fed.round_limit is read. fedsim assumes that a strategy which reads it plans with it, and would
+        # not continue such a run with a larger budget.
+        if not self.merge_from:
+            return
+        if fed.round_limit is not None and self.merge_from > fed.round_limit:
             raise ConfigError(f"strategy.merge_from={self.merge_from}: must be at most rounds={fed.round_limit}")
-        if self.merge_from and fed.layout.statistics:
+        if fed.layout.statistics:
             raise ConfigError(
                 f"strategy.merge_from={self.merge_from}: must be 0, the running statistics of this model would not fit "
                 "the mean of its parameters; or use GroupNorm"
             )
 
-    @property
-    def merges(self) -> bool:
-        """Whether this round ends with the mean of all models."""
-        round = self.finished + 1
-        return 0 < self.merge_from <= round and (self.merge_until is None or round <= self.merge_until)
-
-    def mix(self, fed: Federation, models: Tensor) -> None:
-        """Start the first gossip step of a round. In a merge, the hub forms the mean of all models."""
-        if not self.merges:
-            super().mix(fed, models)
-            return
-        self.hub = int(fed.online.argmax())  # the first peer that is online
-        merged = np.union1d(np.flatnonzero(fed.online), self.hub)
-        others = np.delete(np.arange(fed.clients), self.hub)  # they keep their models
-        weights = np.append(np.ones(len(others)), np.full(len(merged), 1 / len(merged)))
-        rows, columns = np.append(others, np.full_like(merged, self.hub)), np.append(others, merged)
-        self.exchange(fed, models, sparse_matrix(rows, columns, weights))
-
-    def mix_again(self, fed: Federation, models: Tensor) -> None:
-        """Start the next gossip step. In a merge, all peers that are online get the model of the hub."""
-        if not self.merges:
-            super().mix_again(fed, models)
-            return
-        peers = np.arange(fed.clients)
-        senders = np.where(fed.online, self.hub, peers)
-        self.exchange(fed, models, sparse_matrix(peers, senders, np.ones(fed.clients)))
-
-    def on_exchange(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
-        """Start the next gossip step z^(q+1) = W z^(q), or end the round after the last one."""
-        self.gossip_done += 1
-        if self.gossip_done < (2 if self.merges else self.gossip):
-            self.mix_again(fed, vectors)
-        else:
-            self.gossip_done = 0
-            self._end_round_as_peers(fed, vectors, tag)
-
-    def _end_round_as_peers(self, fed: Federation, vectors: Tensor, tag: Any) -> None:
-        # Here, super() keeps its meaning if `on_exchange` is pasted into a subclass.
-        super().on_exchange(fed, vectors, tag)  # publishes the mean, and lets the next round begin
-
 
 def sparse_matrix(rows: NDArray[np.int64], columns: NDArray[np.int64], weights: NDArray[np.float64]) -> Tensor:
-    """Return the square matrix with these entries, at least one in every row."""
-    positions, size = torch.from_numpy(np.stack([rows, columns])), int(rows.max()) + 1
+    """Return the square matrix with these entries, of which there must be at least one in every row."""
+    positions = torch.from_numpy(np.stack([rows, columns]))
+    size = int(rows.max()) + 1
     return torch.sparse_coo_tensor(positions, torch.from_numpy(weights), (size, size), check_invariants=True)

@@ -97,15 +97,21 @@ class AugmentedSGD(CorrectedSGD):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not self.released:  # Delta has y / rho
+        if not self.released:  # the paper's Delta divides by rho
             check_number("penalty", self.penalty, above=0)
 
     def payload_spec(self, layout: Layout) -> dict[str, TensorSpec]:
         """Return the size of Delta, or of its codes."""
-        return super().payload_spec(layout) if self.quantiser is None else {"delta": self.quantiser.spec(layout)}
+        if self.quantiser is None:
+            return super().payload_spec(layout)
+        return {"delta": self.quantiser.spec(layout)}
 
     def initial_state(self, layout: Layout) -> dict[str, Tensor]:
-        """Start with y = 0 and without a last model w; ``joined`` is 1 for clients that have one."""
+        """Start with y = 0 and without a last model w; ``joined`` is 1 for clients that have one.
+
+        In the paper, w is theta^0 at first. A client that first takes part in a later round has never received theta^0.
+        So its w is 0 here, and the server subtracts the missing theta^0 from its first update (``FedADMM.delta``).
+        """
         state = {**super().initial_state(layout), "dual": layout.zeros()}
         if self.released:
             return state
@@ -115,18 +121,19 @@ class AugmentedSGD(CorrectedSGD):
 
     def origin(self, ctx: Context) -> Tensor:
         """Return theta, or for a warm start the client's last w if it has one."""
-        if self.quantiser is not None:
+        if self.quantiser is not None:  # the server has sent the codes of Q(theta) instead of a model
             ctx.start = self.quantiser.values(ctx.message["theta"], ctx.start.dtype)
         x = ctx.start_copy()
         if self.warm_start:
             # A client without examples makes no steps. It must start from theta, or y would grow by rho (w - theta)
             # forever.
             makes_steps = torch.from_numpy(ctx.steps).to(x.device, non_blocking=True).unsqueeze(1) > 0
-            x.copy_(torch.where(makes_steps & (ctx.state["joined"] > 0), ctx.state["model"], x))
+            has_last_model = ctx.state["joined"] > 0
+            x.copy_(torch.where(makes_steps & has_last_model, ctx.state["model"], x))
         return x
 
     def corrected_by(self, ctx: Context) -> Correction:
-        """Follow g + y, to which :class:`LocalSGD` adds the proximal term."""
+        """Follow g + y, to which :class:`LocalSGD` adds the proximal term rho (w - theta)."""
         return Correction(plus=ctx.state["dual"])
 
     def finish(self, ctx: Context, x: Tensor) -> dict[str, Tensor]:
@@ -137,19 +144,27 @@ class AugmentedSGD(CorrectedSGD):
         if self.quantiser is not None:
             codes = self.quantiser.codes(x, ctx.rng("quantisation").uniform(x.shape[-1]))
             x = self.quantiser.values(codes, x.dtype)
-        dual = ctx.state["dual"]
-        ctx.state["dual"] = dual + self.penalty * (x - ctx.start)
+
+        # The dual's step. x is w^+, and ctx.start is the theta that the client has received.
+        last_dual = ctx.state["dual"]
+        ctx.state["dual"] = last_dual + self.penalty * (x - ctx.start)
         if self.released:
             return {"delta": 2 * (x - ctx.start)}
+
+        # The server needs w and y only in the sum w + y / rho, so the client sends one vector: the change of this term.
+        # The last term must be subtracted exactly as it was added, that is, with the rho of the client's last task.
         rho = self.penalty * torch.ones_like(widened(ctx.state["joined"]))  # [n, 1]
-        growth = rho / ctx.state.get("last_penalty", rho)  # exactly 1 unless rho has changed
-        before = ctx.state["model"] + (dual / self.penalty).mul_(growth)  # w + y / rho, with the last task's rho
+        last_rho = ctx.state.get("last_penalty", rho)
+        growth = rho / last_rho  # exactly 1 unless rho has changed
+        last_term = ctx.state["model"] + (last_dual / self.penalty).mul_(growth)
         ctx.state.update(model=x, joined=torch.ones_like(ctx.state["joined"]), last_penalty=rho)
-        delta = x + ctx.state["dual"] / self.penalty - before
+        delta = x + ctx.state["dual"] / self.penalty - last_term
         if self.quantiser is None:
             return {"delta": delta}
+
         codes = self.quantiser.nearest(delta)
-        # With a new rho, y / rho is off the grid. Round it like Delta, or theta would keep the difference forever.
+        # After a change of rho, y / rho is no multiple of the grid, so the codes differ from Delta. Move y by the same
+        # rounding. Otherwise theta would differ from the mean of the clients' terms forever.
         rounding = self.quantiser.values(codes, x.dtype) - delta
         ctx.state["dual"] += torch.where(growth != 1, self.penalty * rounding, 0.0)
         return {"delta": codes}
@@ -157,8 +172,13 @@ class AugmentedSGD(CorrectedSGD):
     def untrained_payload(
         self, start: Tensor, message: Mapping[str, Tensor], state: Mapping[str, Tensor], rng: Callable[[str], Draw]
     ) -> dict[str, Tensor]:
-        """Return theta for a new client, whose first Delta is a whole model."""
-        return {} if self.released or state["joined"].any() else {"delta": start}
+        """Return theta for a new client, whose first update is a whole model and not a change.
+
+        Privacy then clips the difference of this update from theta, and not the model itself.
+        """
+        if self.released or state["joined"].any():
+            return {}
+        return {"delta": start}
 
 
 class FedADMM(Synchronous):
@@ -200,22 +220,139 @@ class FedADMM(Synchronous):
     ) -> None:
         rho = check_number("rho", rho, above=0)
         grid = check_optional_number("grid", grid, above=0)
-        self.quantiser = None if grid is None else Quantiser(grid, bits)
+        self.quantiser: Quantiser | None = None
+        if grid is not None:
+            self.quantiser = Quantiser(grid, bits)
         self._bits = bits  # for the warning that it has no effect without a grid
         self.released = check_bool("released", released)
         warm_start = check_bool("warm_start", warm_start)
         if self.released and (warm_start or self.quantiser is not None):
             raise ConfigError("released=true: the released code has neither warm_start nor grid; leave them out")
-        local = local if local is not None else LocalSGD()
-        settings = {"warm_start": warm_start, "released": self.released, "quantiser": self.quantiser}
-        # LocalSGD adds prox * (x - theta) to the gradient of each step. The dual's step needs rho alone.
-        super().__init__(AugmentedSGD.wrapping(local, prox=local.prox + rho, penalty=rho, **settings), round)
+        if local is None:
+            local = LocalSGD()
+        # The rule gets rho twice. LocalSGD adds prox * (w - theta) to the gradient of each step, so rho is added to the
+        # user's own `prox`. The dual's step needs rho alone, which is `penalty`.
+        rule = AugmentedSGD.wrapping(
+            local,
+            prox=local.prox + rho,
+            penalty=rho,
+            warm_start=warm_start,
+            released=self.released,
+            quantiser=self.quantiser,
+        )
+        super().__init__(rule, round)
         self.sends_model = self.quantiser is None  # with a quantiser, `message` has the codes of Q(theta) instead
         self.weighting = check_choice("weighting", weighting, ("samples", "uniform"))
         self.server_lr = check_optional_number("server_lr", server_lr, above=0)
         self.later_server_lr = check_optional_number("later_server_lr", later_server_lr, above=0)
         self.switch_round = check_int("switch_round", switch_round)
         self.random_epochs = check_optional_int("random_epochs", random_epochs, minimum=1, maximum=10**6)
+
+    # ---- the algorithm -------------------------------------------------------------------------------
+
+    def start(self, fed: Federation) -> None:
+        """Set theta^0, which all w_i are at first."""
+        # The strategy keeps theta itself, because it is a sum over all rounds, in which rounding errors would stay.
+        # The published model may be quantised, or have only 16 bits; `widened` gives at least float32.
+        self.theta = widened(fed.model)
+        self.initial = self.theta
+        self.joined = np.zeros(fed.clients, dtype=np.bool_)
+        """True for the clients of which theta contains an update."""
+        self.quantise_theta(fed)  # for the first message
+        self.terms_of_theta = ClientTerms(fed, self.weighting)
+
+    def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
+        """Set theta <- theta + sum_i p_i Delta_i, or theta + eta sum_i a_i Delta_i, and return theta or Q(theta)."""
+        clients = [reply.client for reply in replies]
+        eta = self.server_lr
+        if self.later_server_lr is not None and fed.round > self.switch_round:
+            eta = self.later_server_lr
+        if eta is None:
+            # The weights are shares of all clients, and not of those in this round. The absent clients' terms have not
+            # changed, so theta stays the mean over all clients, which is the exact server step of ADMM.
+            weights = objective_weights(fed.samples, self.weighting)[clients]  # p_i
+        else:
+            weights = eta * np.array(reply_weights(replies, self.weighting))  # eta a_i
+        deltas = [self._delta_unless_summed(reply) for reply in replies]
+        self.theta = self.theta + weighted_sum(deltas, weights)
+        self.terms_of_theta.add(replies, deltas)  # only for `on_samples`
+        self.joined[clients] = True
+        return self.quantise_theta(fed)
+
+    def delta(self, reply: Reply) -> Tensor:
+        """Return Delta_i. A client's first update lacks the term -w_i = -theta^0, which is added here."""
+        delta = reply["delta"]
+        if self.quantiser is not None:
+            delta = self.quantiser.values(delta, self.theta.dtype)
+        if self.released or self.joined[reply.client]:
+            return delta
+        return delta - self.initial
+
+    def local_steps(self, fed: Federation, clients: NDArray[np.int64]) -> NDArray[np.int64] | None:
+        """Return the steps of 1 to E passes over each client's examples, drawn at random."""
+        if self.random_epochs is None:
+            return None
+        epochs = 1 + fed.rng("epochs", self.draws, clients).integers(self.random_epochs)
+        return epochs * self.jobs["train"].batches_per_epoch(fed.samples[clients])
+
+    # ---- quantised messages --------------------------------------------------------------------------
+
+    def quantise_theta(self, fed: Federation) -> Tensor:
+        """Store the codes of Q(theta) for the next message, and return Q(theta); without a quantiser, return theta."""
+        self.codes: Tensor | None = None
+        if self.quantiser is None:
+            return self.theta.to(fed.layout.dtype)
+        try:
+            self.codes = self.quantiser.codes(self.theta, fed.rng("quantisation", self.draws).uniform(len(self.theta)))
+        except ValueError as error:
+            name = type(self).__name__
+            raise SimulationError(f"{name} cannot send its model: {error}; take a larger grid or more bits") from None
+        return self.quantiser.values(self.codes, fed.layout.dtype)
+
+    def message(self, fed: Federation, task: Task) -> Mapping[str, Tensor]:
+        """Send the codes of Q(theta), if there is a quantiser."""
+        if self.codes is None:
+            return {}
+        return {"theta": self.codes}
+
+    # ---- deployments whose clients change ------------------------------------------------------------
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Set theta = sum_i p_i (w_i + y_i / rho) for the new p_i; it is published at the end of the round."""
+        old_p = objective_weights(before, self.weighting)
+        new_p = objective_weights(fed.samples, self.weighting)
+        if np.array_equal(old_p, new_p):
+            return
+        if self.server_lr is not None or self.later_server_lr is not None:
+            # With eta, theta is not the weighted mean of the clients' terms, so it cannot be computed for other p_i.
+            if self.joined.any():
+                raise ConfigError(
+                    "strategy.server_lr: FedADMM cannot give the earlier updates of its clients their new weights; "
+                    "leave it out, or start a new deployment with initial=FILE"
+                )
+            return
+        change = self.terms_of_theta.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
+        self.theta = self.initial + change
+
+    # ---- running sums for large models ---------------------------------------------------------------
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Convert the update to Delta_i and return p_i, so that those of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
+        if self.server_lr is not None or self.later_server_lr is not None:
+            return {}  # a_i is only known at the end of the round
+        reply.payload["delta"] = self._delta_unless_summed(reply)
+        return {"delta": objective_weights(fed.samples, self.weighting)[reply.client]}
+
+    def _delta_unless_summed(self, reply: Reply) -> Tensor:
+        """Return :meth:`delta`, or the placeholder of an update that is already in the running sum."""
+        if not isinstance(reply["delta"], Tensor):  # `weights_on_arrival` has converted it
+            return reply["delta"]
+        return widened(self.delta(reply))
+
+    # ---- what the run reads from the strategy --------------------------------------------------------
 
     @override
     def check_federation(self, fed: Federation) -> None:
@@ -233,30 +370,9 @@ class FedADMM(Synchronous):
         if self.later_server_lr is None:
             found["strategy.switch_round"] = "with strategy.later_server_lr=null"
         if self.random_epochs is not None:
-            steps = ("local.epochs", "local.steps")
-            found |= dict.fromkeys(steps, f"with strategy.random_epochs={self.random_epochs}")
+            for key in ("local.epochs", "local.steps"):
+                found[key] = f"with strategy.random_epochs={self.random_epochs}"
         return found
-
-    def start(self, fed: Federation) -> None:
-        """Set theta^0, which all w_i are at first."""
-        self.initial = self.theta = widened(fed.model)
-        self.joined = np.zeros(fed.clients, dtype=np.bool_)
-        self.quantise_theta(fed)  # for the first message
-        self.terms_of_theta = ClientTerms(fed, self.weighting)
-
-    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
-        """Set theta = sum_i p_i (w_i + y_i / rho) for the new p_i; it is published at the end of the round."""
-        if np.array_equal(objective_weights(before, self.weighting), objective_weights(fed.samples, self.weighting)):
-            return
-        if self.server_lr is not None or self.later_server_lr is not None:
-            if self.joined.any():
-                raise ConfigError(
-                    "strategy.server_lr: FedADMM cannot give the earlier updates of its clients their new weights; "
-                    "leave it out, or start a new deployment with initial=FILE"
-                )
-            return
-        change = self.terms_of_theta.reweighted(self.theta - self.initial, before, fed.samples, self.weighting)
-        self.theta = self.initial + change
 
     @override
     def planned_workload(
@@ -266,64 +382,5 @@ class FedADMM(Synchronous):
         if self.random_epochs is None:
             return workload
         longest = self.jobs["train"].replace(steps=None, epochs=self.random_epochs)
-        return workload._replace(longest_task=longest, steps_vary=workload.steps_vary or self.random_epochs > 1)
-
-    def local_steps(self, fed: Federation, clients: NDArray[np.int64]) -> NDArray[np.int64] | None:
-        """Return the steps of 1 to E passes over each client's examples, drawn at random."""
-        if self.random_epochs is None:
-            return None
-        epochs = 1 + fed.rng("epochs", self.draws, clients).integers(self.random_epochs)
-        return epochs * self.jobs["train"].batches_per_epoch(fed.samples[clients])
-
-    def message(self, fed: Federation, task: Task) -> Mapping[str, Tensor]:
-        """Send the codes of Q(theta), if there is a quantiser."""
-        return {} if self.codes is None else {"theta": self.codes}
-
-    def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
-        """Set theta <- theta + sum_i p_i Delta_i, or theta + eta sum_i a_i Delta_i, and return theta or Q(theta)."""
-        clients = [reply.client for reply in replies]
-        eta = self.server_lr
-        if self.later_server_lr is not None and fed.round > self.switch_round:
-            eta = self.later_server_lr
-        if eta is None:
-            weights = objective_weights(fed.samples, self.weighting)[clients]  # p_i
-        else:
-            weights = eta * np.array(reply_weights(replies, self.weighting))  # eta a_i
-        deltas = [self._delta_unless_summed(reply) for reply in replies]
-        self.theta = self.theta + weighted_sum(deltas, weights)
-        self.terms_of_theta.add(replies, deltas)
-        self.joined[clients] = True
-        return self.quantise_theta(fed)
-
-    def delta(self, reply: Reply) -> Tensor:
-        """Return Delta_i. A client's first update lacks the term -w_i = -theta^0, which is added here."""
-        delta = reply["delta"]
-        if self.quantiser is not None:
-            delta = self.quantiser.values(delta, self.theta.dtype)
-        return delta if self.released or self.joined[reply.client] else delta - self.initial
-
-    def quantise_theta(self, fed: Federation) -> Tensor:
-        """Store the codes of Q(theta) for the next message, and return Q(theta); without a quantiser, return theta."""
-        self.codes: Tensor | None = None
-        if self.quantiser is None:
-            return self.theta.to(fed.layout.dtype)
-        try:
-            self.codes = self.quantiser.codes(self.theta, fed.rng("quantisation", self.draws).uniform(len(self.theta)))
-        except ValueError as error:
-            name = type(self).__name__
-            raise SimulationError(f"{name} cannot send its model: {error}; take a larger grid or more bits") from None
-        return self.quantiser.values(self.codes, fed.layout.dtype)
-
-    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Convert the update to Delta_i and return p_i, so that those of a large model are added up as they arrive.
-
-        Delete this method if you edit how :meth:`aggregate` uses the updates.
-        """
-        if self.server_lr is not None or self.later_server_lr is not None:
-            return {}  # a_i is only known at the end of the round
-        reply.payload["delta"] = self._delta_unless_summed(reply)
-        return {"delta": objective_weights(fed.samples, self.weighting)[reply.client]}
-
-    def _delta_unless_summed(self, reply: Reply) -> Tensor:
-        """Return :meth:`delta`, unless the update was converted on its arrival and is in a running sum."""
-        return widened(self.delta(reply)) if isinstance(reply["delta"], Tensor) else reply["delta"]
+        steps_vary = workload.steps_vary or self.random_epochs > 1
+        return workload._replace(longest_task=longest, steps_vary=steps_vary)

@@ -52,6 +52,10 @@ class IntervalWeights:
         cutoff: K, the most rounds of an interval; longer ones are cut into several. None does not cut.
     """
 
+    # The paper advances a counter of every client in every round. This class only works when a client takes part: the
+    # round in which it last did so determines all intervals that have ended since. For example, with K = 3, a client
+    # that takes part in the rounds 0 and 8 has had intervals of 3, 3 and 2 rounds in between.
+
     def __init__(self, clients: int, cutoff: int | None) -> None:
         self.cutoff = cutoff
         self.omega = np.ones(clients)
@@ -59,33 +63,45 @@ class IntervalWeights:
         self.intervals = np.zeros(clients, dtype=np.int64)
         """How many intervals each mean contains."""
         self.last = np.full(clients, -1, dtype=np.int64)
-        """The last round in which each client took part."""
+        """The last round in which each client took part; -1 at first, so the first interval begins with round 0."""
 
     def estimate(self, client: int, round: int) -> float:
-        """Return omega_n^t for a round after the last one in which the client took part."""
+        """Return omega_n^t for a round after the last one in which the client took part, without changing anything."""
         full = self._full_intervals(client, round)
-        return self._mean_with(client, full, self.cutoff or 0) if full else float(self.omega[client])
+        if self.cutoff is None or full == 0:
+            return float(self.omega[client])
+        return self._mean_with(client, number=full, length=self.cutoff)
 
     def take_part(self, client: int, round: int) -> float:
         """Return omega_n^t of a client that takes part in this round, and count the interval that ends with it.
 
         Rounds are numbered from 0, and must be given in order.
         """
+        # First count the intervals of K rounds that have ended while the client was absent.
         full = self._full_intervals(client, round)
-        self.omega[client] = omega = self.estimate(client, round)
+        omega = self.estimate(client, round)
+        self.omega[client] = omega
         self.intervals[client] += full
-        # The last interval ends now, and counts from the next round on.
-        self.omega[client] = self._mean_with(client, 1, round - int(self.last[client]) - full * (self.cutoff or 0))
+
+        # The remaining rounds are the interval that ends now. As in the paper, omega_n^t uses only the rounds before t,
+        # so that it does not depend on the participation that it weights. This interval counts from the next round on.
+        length = round - int(self.last[client])
+        if self.cutoff is not None:
+            length -= full * self.cutoff
+        self.omega[client] = self._mean_with(client, number=1, length=length)
         self.intervals[client] += 1
         self.last[client] = round
         return omega
 
     def _full_intervals(self, client: int, round: int) -> int:
         """Return how many intervals of K rounds have ended since the client took part, and before this round."""
-        return 0 if self.cutoff is None else (round - int(self.last[client]) - 1) // self.cutoff
+        if self.cutoff is None:
+            return 0
+        missed_rounds = round - int(self.last[client]) - 1
+        return missed_rounds // self.cutoff
 
     def _mean_with(self, client: int, number: int, length: int) -> float:
-        """Return the client's mean with a number of further intervals of ``length`` rounds."""
+        """Return the mean length of a client's intervals after ``number`` further ones of ``length`` rounds each."""
         before = self.intervals[client]
         return float((before * self.omega[client] + number * length) / (before + number))
 
@@ -98,8 +114,8 @@ class FedAU(FedAvg):
             limit.
     """
 
-    calls_aggregator = False
-    default_sampling = "online"
+    calls_aggregator = False  # a robust rule would normalise the weights, which must not sum to 1 here
+    default_sampling = "online"  # the clients' availability decides who takes part, and not a draw of the server
     works_on_any_device = True
 
     def __init__(
@@ -113,14 +129,25 @@ class FedAU(FedAvg):
         self.estimates = IntervalWeights(fed.clients, self.cutoff)
 
     def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
-        """Begin the first interval of a client that joins. It had no weight in the rounds that it has missed."""
-        self.estimates.last[before == 0] = self.draws - 1
+        """Begin the first interval of a client that joins a deployment.
+
+        The rounds before do not count as an absence, because the client had no weight in the objective then.
+        """
+        had_no_examples = before == 0
+        self.estimates.last[had_no_examples] = self.draws - 1
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Return x^{t+1} = x^t + eta_g sum_n w_n omega_n^t Delta_n."""
         w = objective_weights(fed.samples, self.weighting)
-        t = self.draws - 1  # in contrast to fed.round, this also grows when no client is online
-        weights = [w[reply.client] * self.estimates.take_part(reply.client, t) for reply in replies]
+        # self.draws counts how often the server has looked for clients. Unlike fed.round, it also grows if no client
+        # was online, and such an empty round is part of every client's interval.
+        t = self.draws - 1
+        # The weights are not normalised over the clients that take part. That would bring back the bias towards
+        # frequent clients, which omega_n removes.
+        weights = []
+        for reply in replies:
+            omega = self.estimates.take_part(reply.client, t)
+            weights.append(w[reply.client] * omega)
         step = weighted_sum([reply["delta"] for reply in replies], weights)
         return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
 
@@ -130,7 +157,8 @@ class FedAU(FedAvg):
         Delete this method if you edit how :meth:`aggregate` uses the updates.
         """
         w = objective_weights(fed.samples, self.weighting)
-        return {"delta": w[reply.client] * self.estimates.estimate(reply.client, self.draws - 1)}
+        omega = self.estimates.estimate(reply.client, self.draws - 1)  # `aggregate` counts the interval later
+        return {"delta": w[reply.client] * omega}
 
 
 class KnownProbability(FedAvg):
@@ -165,9 +193,44 @@ class KnownProbability(FedAvg):
                 "on which other clients are online"
             )
         self.probability: list[float] | None = None
-        if probability is not None:
-            numbers = probability if isinstance(probability, MutableSequence) else [probability]
-            self.probability = [check_number("probability", each, above=0, maximum=1) for each in numbers]
+        if isinstance(probability, MutableSequence):
+            self.probability = [check_number("probability", each, above=0, maximum=1) for each in probability]
+        elif probability is not None:
+            self.probability = [check_number("probability", probability, above=0, maximum=1)]
+
+    # ---- the algorithm -------------------------------------------------------------------------------
+
+    def start(self, fed: Federation) -> None:
+        """Set p_n."""
+        known: list[float] | NDArray[np.float64] | None = self.probability
+        if known is None:
+            known = fed.online_share
+        assert known is not None  # `check_federation` has rejected a run with neither
+        self.p = np.broadcast_to(known, (fed.clients,)).copy()
+
+    def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
+        """Return x^{t+1} = x^t + eta_g sum_n w_n Delta_n / p_n."""
+        step = weighted_sum([reply["delta"] for reply in replies], self._weights(fed, replies))
+        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
+
+    def _weights(self, fed: Federation, replies: Sequence[Reply]) -> list[float]:
+        """Return w_n / p_n for each update."""
+        # A client takes part if it is online and the server draws it. A given `probability` covers both. The share of
+        # time online covers only the first, and is multiplied by the probability of being drawn.
+        drawn = 1.0
+        if self.probability is None:
+            drawn = self.selection_probability
+        w = objective_weights(fed.samples, self.weighting)
+        return [w[reply.client] / (self.p[reply.client] * drawn) for reply in replies]
+
+    # ---- what the run reads from the strategy --------------------------------------------------------
+
+    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
+        """Return w_n / p_n, so that the updates of a large model are added up as they arrive.
+
+        Delete this method if you edit how :meth:`aggregate` uses the updates.
+        """
+        return {"delta": self._weights(fed, [reply])[0]}
 
     @override
     def check(self, clients: int) -> None:
@@ -179,37 +242,13 @@ class KnownProbability(FedAvg):
             )
 
     @override
+    def check_federation(self, fed: Federation) -> None:
+        if self.probability is None and fed.online_share is None:
+            raise ConfigError("strategy.probability=null: must be given, this availability model does not state it")
+
+    @override
     def settings_listed_by_client(self) -> set[str]:
         keys = super().settings_listed_by_client()
         if self.probability is not None and len(self.probability) > 1:
             keys.add("strategy.probability")
         return keys
-
-    @override
-    def check_federation(self, fed: Federation) -> None:
-        if self.probability is None and fed.online_share is None:
-            raise ConfigError("strategy.probability=null: must be given, this availability model does not state it")
-
-    def start(self, fed: Federation) -> None:
-        """Set p_n."""
-        known = fed.online_share if self.probability is None else self.probability
-        assert known is not None
-        self.p = np.broadcast_to(known, (fed.clients,)).copy()
-
-    def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
-        """Return x^{t+1} = x^t + eta_g sum_n w_n Delta_n / p_n."""
-        step = weighted_sum([reply["delta"] for reply in replies], self._weights(fed, replies))
-        return fed.model + self.server(self.server_lr * step)  # self.server is the server's optimizer
-
-    def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
-        """Return w_n / p_n, so that the updates of a large model are added up as they arrive.
-
-        Delete this method if you edit how :meth:`aggregate` uses the updates.
-        """
-        return {"delta": self._weights(fed, [reply])[0]}
-
-    def _weights(self, fed: Federation, replies: Sequence[Reply]) -> list[float]:
-        # `probability` includes the draw of clients, in contrast to the share of time that a client is online.
-        drawn = self.selection_probability if self.probability is None else 1.0
-        w = objective_weights(fed.samples, self.weighting)
-        return [w[reply.client] / (self.p[reply.client] * drawn) for reply in replies]

@@ -65,19 +65,34 @@ class FedAvg(Synchronous):
 
     @property
     def weighting(self) -> str:
-        """``samples`` or ``uniform``. The default follows the aggregator, which a subclass may replace."""
+        """``samples`` or ``uniform``.
+
+        ``auto`` is resolved whenever this is read, and not in the constructor, because it depends on the aggregator,
+        which a subclass may replace later.
+        """
         given: str = vars(self).get("weighting", "auto")
-        return getattr(self.aggregator, "default_weighting", "samples") if given == "auto" else given
+        if given != "auto":
+            return given
+        return getattr(self.aggregator, "default_weighting", "samples")  # the aggregator may be a plain function
 
     @weighting.setter
     def weighting(self, value: str) -> None:
         vars(self)["weighting"] = value
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
-        """Return x^{t+1} = x^t + eta_g sum_i w_i Delta_i."""
+        """Return x^{t+1} = x^t + eta_g sum_i w_i Delta_i.
+
+        :class:`fedsim.Synchronous` does the rest of a round: it samples the clients, waits for their updates, calls
+        this method, and publishes the result.
+        """
+        # The paper averages the clients' models. Adding the mean of their changes to x^t is the same for eta_g = 1,
+        # and gives a step to which a server learning rate or a server optimizer can be applied.
         deltas = [reply["delta"] for reply in replies]
-        step = self.server_lr * self.aggregator(deltas, reply_weights(replies, self.weighting))
-        return fed.model.add_(self.server(step))  # fed.model is a copy; self.server is the server's optimizer
+        # The w_i sum to 1 over the updates that have arrived, so a lost task does not shorten the step.
+        w = reply_weights(replies, self.weighting)
+        step = self.server_lr * self.aggregator(deltas, w)  # the default aggregator is the weighted mean
+        step = self.server(step)  # the server's optimizer; the default leaves the step as it is
+        return fed.model.add_(step)  # fed.model is a copy, so adding in place is safe, and saves a vector
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
         """Return w_i, so that the updates of a large model are added up as they arrive.

@@ -94,50 +94,21 @@ class FedBuff(Asynchronous):
         self.max_staleness = check_optional_int("max_staleness", max_staleness)
         self.unbiased = check_bool("unbiased", unbiased)
         if self.unbiased:
-            self.jobs["train"].require_known_duration()
-            # Other weights, rejected updates or a choice among the clients would introduce a bias.
-            for key, value, needed in (
-                ("staleness", staleness, "constant"),
-                ("max_staleness", max_staleness, None),
-                ("concurrency", concurrency, None),
-                ("aggregator", type(self.aggregator).__name__, "Mean"),
-            ):
-                if value != needed:
-                    raise ConfigError(f"unbiased=true: needs {key}={needed or 'null'}, got {key}={value}")
+            self.jobs["train"].require_known_duration()  # the weights need tau_i before any task has run
+            # The weights are only unbiased if every client trains all the time, and all its updates count in full.
+            _require_for_unbiased("staleness", staleness, needed="constant")
+            _require_for_unbiased("max_staleness", max_staleness, needed=None)
+            _require_for_unbiased("concurrency", concurrency, needed=None)
+            _require_for_unbiased("aggregator", type(self.aggregator).__name__, needed="Mean")
         self.buffer: list[Reply] = []
+        """The updates that have arrived since the last server step."""
 
-    @override
-    def unused_settings(self) -> dict[str, str]:
-        found = {**super().unused_settings(), **self.staleness_weight.unused_settings()}
-        if self.unbiased:
-            found["selection"] = "with strategy.unbiased=true"
-        return found
-
-    @override
-    def updates_at_once(self, fed: Federation) -> int:
-        return self.buffer_size or fed.cohort
-
-    @override
-    def allowed_concurrency(self, fed: Federation) -> int | Allowance:
-        if self.unbiased:
-            return fed.clients
-        return super().allowed_concurrency(fed)
+    # ---- the algorithm -------------------------------------------------------------------------------
 
     def start(self, fed: Federation) -> None:
-        """Set K, and for unbiased weights w_i = p_i (sum_j 1 / tau_j) tau_i / K, over the clients with examples."""
+        """Set K, and with ``unbiased`` the weights w_i."""
         self.K = self.updates_at_once(fed)
         self._set_unbiased_weights(fed)
-
-    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
-        """Compute the unbiased weights again."""
-        self._set_unbiased_weights(fed)
-
-    def _set_unbiased_weights(self, fed: Federation) -> None:
-        if self.unbiased:
-            tau = expected_task_seconds(fed, self.jobs["train"])
-            updates_per_second = (1 / tau[fed.samples > 0]).sum()
-            p = objective_weights(fed.samples, self.weighting)
-            self.w = (p * updates_per_second * tau / self.K).tolist()
 
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Put the update into the buffer; when it has K updates, publish x <- x + eta_g sum_i w_i s(u_i) Delta_i."""
@@ -145,20 +116,57 @@ class FedBuff(Asynchronous):
             fed.reject(reply, "stale")
             return
         self.buffer.append(reply)
-        if len(self.buffer) >= self.K:
-            buffer = self.buffer
-            self.buffer = []
-            if self.unbiased:
-                w = [self.w[each.client] for each in buffer]
-            else:
-                w = reply_weights(buffer, self.weighting)
-            s = [self.staleness_weight(fed.staleness(each)) for each in buffer]
-            step = self.aggregator([each["delta"] for each in buffer], w, s)  # sum_i w_i s(u_i) Delta_i
-            step = self.server(self.server_lr * step)  # self.server is the server's optimizer
-            fed.publish(fed.model + step, used=buffer)
+        if len(self.buffer) < self.K:
+            return
+
+        buffer = self.buffer
+        self.buffer = []
+        deltas = [each["delta"] for each in buffer]
+        if self.unbiased:
+            w = [self.w[each.client] for each in buffer]
+        else:
+            w = reply_weights(buffer, self.weighting)
+        # The w_i are not normalised again after the discounts s(u_i), so a buffer of stale updates makes a short step.
+        s = [self.staleness_weight(fed.staleness(each)) for each in buffer]
+        step = self.aggregator(deltas, w, s)  # by default sum_i w_i s(u_i) Delta_i
+        step = self.server(self.server_lr * step)  # the server's optimizer; the default leaves the step as it is
+        fed.publish(fed.model + step, used=buffer)
+
+    def schedule(self, fed: Federation) -> None:
+        """Keep ``concurrency`` clients at work, or for unbiased weights all clients.
+
+        The server never waits for a full buffer: as soon as a client has finished, an idle one gets the current model.
+        """
+        if self.unbiased:
+            fed.dispatch(fed.idle())
+        else:
+            super().schedule(fed)
+
+    # ---- unbiased weights ----------------------------------------------------------------------------
+
+    def _set_unbiased_weights(self, fed: Federation) -> None:
+        """Set w_i = p_i (sum_j 1 / tau_j) tau_i / K, with the sum over the clients that have examples.
+
+        Client i sends 1 / tau_i updates per second, so a buffer has K (1 / tau_i) / (sum_j 1 / tau_j) of its updates on
+        average. w_i is p_i divided by this number, so that the client's expected weight in a step is p_i.
+        """
+        if not self.unbiased:
+            return
+        tau = expected_task_seconds(fed, self.jobs["train"])
+        updates_per_second = (1 / tau[fed.samples > 0]).sum()
+        p = objective_weights(fed.samples, self.weighting)
+        self.w = (p * updates_per_second * tau / self.K).tolist()
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Compute the unbiased weights again when the clients of a deployment have changed."""
+        self._set_unbiased_weights(fed)
+
+    # ---- what the run reads from the strategy --------------------------------------------------------
 
     def weights_on_arrival(self, fed: Federation, reply: Reply) -> dict[str, float]:
         """Return w_i s(u_i) up to a common factor, so that the buffer of a large model is one running sum.
+
+        The staleness u_i is already final on arrival, because no model is published until the buffer is full.
 
         Delete this method if you edit how :meth:`on_reply` uses the updates.
         """
@@ -170,9 +178,27 @@ class FedBuff(Asynchronous):
             w = min(reply.samples, 1) / self.K  # 0 for a client without examples
         return {"delta": w * self.staleness_weight(fed.staleness(reply))}
 
-    def schedule(self, fed: Federation) -> None:
-        """Keep ``concurrency`` clients at work, or for unbiased weights all clients."""
+    @override
+    def updates_at_once(self, fed: Federation) -> int:
+        if self.buffer_size is None:
+            return fed.cohort
+        return self.buffer_size
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int | Allowance:
         if self.unbiased:
-            fed.dispatch(fed.idle())
-        else:
-            super().schedule(fed)
+            return fed.clients
+        return super().allowed_concurrency(fed)
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        found = {**super().unused_settings(), **self.staleness_weight.unused_settings()}
+        if self.unbiased:
+            found["selection"] = "with strategy.unbiased=true"
+        return found
+
+
+def _require_for_unbiased(key: str, value: object, needed: str | None) -> None:
+    """Raise a ConfigError unless a setting has the value that unbiased weights need."""
+    if value != needed:
+        raise ConfigError(f"unbiased=true: needs {key}={needed or 'null'}, got {key}={value}")

@@ -159,8 +159,9 @@ class Compass:
 
     def is_free(self, client: int) -> bool:
         """Return whether a client has no task and does not wait for its group."""
-        waits = any(client in group.arrived for group in self.groups.values())
-        return client not in self._tasks and not waits
+        if client in self._tasks:
+            return False
+        return not any(client in group.arrived for group in self.groups.values())
 
     def assign(self, client: int, now: float) -> Assignment:
         """Return the next task of a free client, which joins a group or creates one.
@@ -170,76 +171,115 @@ class Compass:
             now: the time at which the task starts (virtual seconds).
         """
         now_ns = round(now * NS)
-        deadline = None
-        if client not in self.seconds_per_step:  # the client's first task
-            g = None
-            steps = self.min_steps if self._first_steps == "min" else self.max_steps
+        if client not in self.seconds_per_step:
+            assignment = self._first_task()
         else:
-            g, steps = self._join(client, now_ns)
-            if g is None:
-                g, steps = self._create(client, now_ns)
-                deadline = self.groups[g].deadline / NS
-            self.groups[g].running.add(client)
-        self._tasks[client] = now_ns, steps, g
-        return Assignment(steps, g, deadline)
+            joined = self._join(client, now_ns)
+            if joined is not None:
+                assignment = joined
+            else:
+                assignment = self._create(client, now_ns)
+        self._tasks[client] = now_ns, assignment.steps, assignment.group
+        return assignment
 
-    def _join(self, client: int, now_ns: int) -> tuple[int | None, int]:
-        """Find the group in which a client can make the most steps in time; of several such groups, the newest.
+    def _first_task(self) -> Assignment:
+        """Return a task that measures a client's speed. It has no group, because its duration cannot be predicted."""
+        if self._first_steps == "min":
+            return Assignment(self.min_steps, group=None, deadline=None)
+        return Assignment(self.max_steps, group=None, deadline=None)
+
+    def _join(self, client: int, now_ns: int) -> Assignment | None:
+        """Add a client to the group in which it can make the most steps in time; of several such groups, the newest.
 
         Returns:
-            The group and the steps; None and the fewest steps if it cannot join any group.
+            The client's task; None if every group would give it too few or too many steps.
         """
-        most_steps, best_group = self.min_steps, None
-        allowed = _floor(self.join_factor * self.max_steps)
-        for g, group in self.groups.items():
-            steps = _floor((group.expected - now_ns) / NS / self.seconds_per_step[client])
-            if group.open and most_steps <= steps <= allowed:
-                most_steps, best_group = steps, g
-        return best_group, most_steps
+        allowed_steps = _floor(self.join_factor * self.max_steps)
+        best_group = None
+        best_steps = self.min_steps
+        for g, group in self.groups.items():  # from the oldest to the newest
+            seconds_left = (group.expected - now_ns) / NS
+            steps = _floor(seconds_left / self.seconds_per_step[client])
+            if group.open and best_steps <= steps <= allowed_steps:
+                best_group = g
+                best_steps = steps
+        if best_group is None:
+            return None
+        self.groups[best_group].running.add(client)
+        return Assignment(best_steps, best_group, deadline=None)
 
-    def _create(self, client: int, now_ns: int) -> tuple[int, int]:
-        """Create a group for a client, and return its number and the client's steps.
-
-        The group is expected to finish when the fastest client of another group could finish its next task, if that
-        starts at the deadline of the other group and has ``max_steps``. So the clients of the other group can join
-        this group later. Of several other groups, the one that allows the client the most steps counts. Without any,
-        the client makes ``max_steps``.
-        """
-        seconds_per_step = self.seconds_per_step[client]
-        possible = []  # for each other group, the steps that the client could make until that group's next task ends
-        for group in self.groups.values():
-            if group.open and now_ns < group.deadline:
-                fastest = min(self.seconds_per_step[each] for each in (*group.running, *group.arrived))
-                seconds = (group.deadline - now_ns) / NS + fastest * self.max_steps
-                possible.append(_floor(seconds / seconds_per_step))
-        steps = max((each for each in possible if each <= self.max_steps), default=self.max_steps)
-        steps = max(steps, self.min_steps)
-        duration = steps * seconds_per_step * NS
-        # At least a microsecond later, so that a client that takes exactly the expected time is not late by rounding.
+    def _create(self, client: int, now_ns: int) -> Assignment:
+        """Create a group for a client that cannot join one, and return the client's task."""
+        steps = self._steps_in_new_group(client, now_ns)
+        duration = steps * self.seconds_per_step[client] * NS
+        # The deadline is at least a microsecond after the expected time. Otherwise, with latest_factor=1, rounding
+        # could make a client late that takes exactly as long as expected.
         longest = max(round(self.latest_factor * duration), round(duration) + 1000)
+        group = Group(expected=now_ns + round(duration), deadline=now_ns + longest, running={client})
         self._created += 1
-        self.groups[self._created] = Group(expected=now_ns + round(duration), deadline=now_ns + longest)
-        return self._created, steps
+        self.groups[self._created] = group
+        return Assignment(steps, self._created, deadline=group.deadline / NS)
+
+    def _steps_in_new_group(self, client: int, now_ns: int) -> int:
+        """Return the steps of a client that creates a group, which decide when that group is expected to finish.
+
+        They are chosen so that groups merge over time. The clients of another group get their next tasks at its
+        deadline at the latest. If its fastest client then makes ``max_steps``, the new group should finish together
+        with that task, so that the clients of the other group can join it.
+
+        Of several other groups, the one that gives the client the most steps counts, unless these are more than
+        ``max_steps``. If no group fits, the client makes ``max_steps``.
+        """
+        candidates = []
+        for group in self.groups.values():
+            if not group.open or now_ns >= group.deadline:
+                continue
+            members = (*group.running, *group.arrived)
+            fastest = min(self.seconds_per_step[each] for each in members)
+            seconds = (group.deadline - now_ns) / NS + fastest * self.max_steps  # until the end of its next task
+            steps = _floor(seconds / self.seconds_per_step[client])
+            if steps <= self.max_steps:
+                candidates.append(steps)
+        steps = max(candidates, default=self.max_steps)
+        return max(steps, self.min_steps)
 
     def arrive(self, client: int, now: float) -> Arrival:
         """Handle the end of a client's task, whose update has arrived, and update the client's speed."""
         now_ns = round(now * NS)
         started, steps, g = self._tasks.pop(client)
-        measured = (now_ns - started) / NS / steps
-        estimate, weight = self.seconds_per_step.get(client), self.speed_momentum
-        self.seconds_per_step[client] = measured if estimate is None else (1 - weight) * estimate + weight * measured
+        self._update_speed(client, measured=(now_ns - started) / NS / steps)
         if g is None:
-            return Arrival("first", None, False)
+            return Arrival("first", group=None, complete=False)
         group = self.groups[g]
-        late = not group.open or now_ns > group.deadline
-        if not late:
+        if group.open and now_ns <= group.deadline:
+            kind = "on time"
             group.arrived.append(client)
-        return Arrival("late" if late else "on time", g, self._leave(client, g))
+        else:
+            kind = "late"
+        complete = self._leave(client, g)
+        return Arrival(kind, g, complete)
+
+    def _update_speed(self, client: int, measured: float) -> None:
+        """Put the seconds per step of a finished task into the client's moving average.
+
+        The server only sees when it has sent a task and when the update has arrived, so they include the transfers.
+        """
+        estimate = self.seconds_per_step.get(client)
+        if estimate is None:
+            self.seconds_per_step[client] = measured
+        else:
+            weight = self.speed_momentum  # despite its name, it weights the new value, as in the authors' code
+            self.seconds_per_step[client] = (1 - weight) * estimate + weight * measured
 
     def lose(self, client: int) -> int | None:
         """Handle the loss of a client's task, and return the client's group if that is complete now, else None."""
         _, _, g = self._tasks.pop(client)
-        return g if g is not None and self._leave(client, g) else None
+        if g is None:
+            return None
+        complete = self._leave(client, g)
+        if not complete:
+            return None
+        return g
 
     def _leave(self, client: int, g: int) -> bool:
         """Remove a client that has finished, and return whether its group is now complete and has updates."""
@@ -247,9 +287,10 @@ class Compass:
         group.running.discard(client)
         if group.running:
             return False
-        if not group.arrived:
+        if not group.arrived:  # the group was aggregated before, or all its clients were late or lost
             del self.groups[g]
-        return bool(group.arrived)
+            return False
+        return True
 
     def must_aggregate(self, g: int) -> bool:
         """Return whether a group has updates and was not aggregated yet; call this at its deadline."""
@@ -257,18 +298,26 @@ class Compass:
         return group is not None and group.open and bool(group.arrived)
 
     def disband(self, g: int) -> list[int]:
-        """Close a group whose updates were used, and return the clients that have waited for it, the fastest first."""
+        """Close a group whose updates were used, and return the clients that have waited for it, the fastest first.
+
+        Assign their next tasks in this order. If the fastest client creates a group, the slower ones can join it with
+        fewer steps. In the group of a slow client, a fast one might need more than ``max_steps``, and could not join.
+        """
         group = self.groups[g]
         # sorted() keeps equally fast clients in order of arrival.
-        members = sorted(group.arrived, key=self.seconds_per_step.__getitem__)
-        group.open, group.arrived = False, []
+        members = sorted(group.arrived, key=lambda client: self.seconds_per_step[client])
+        group.open = False
+        group.arrived = []
         if not group.running:
             del self.groups[g]
         return members
 
 
 def _floor(ratio: float) -> int:
-    """Return a number rounded down. 99.9999999999, which 10 s in steps of 0.1 s can give, becomes 100."""
+    """Round a number of steps down, but do not lose a step to a rounding error.
+
+    For example, 10 s divided by a measured 0.1 s per step may give 99.9999999999, which must count as 100.
+    """
     return math.floor(ratio + 1e-9)
 
 
@@ -283,6 +332,7 @@ class WeightedReply(NamedTuple):
 
 
 ALPHA = 0.9
+"""The default of ``server_lr``."""
 
 
 class FedCompass(Strategy):
@@ -306,7 +356,9 @@ class FedCompass(Strategy):
         late_updates: all count; or latest, as in APPFL: a client's next update replaces a late one that still waits.
     """
 
-    publishes_each_update = True  # at first; later, a client may have a waiting update instead
+    # For the estimate of memory: each client's first update is published at once, so every task may hold another model.
+    # Later there are fewer models, but a client may have a waiting update instead.
+    publishes_each_update = True
     needs_local_steps = True
     works_on_any_device = True
 
@@ -343,39 +395,14 @@ class FedCompass(Strategy):
         self.staleness_at = check_choice("staleness_at", staleness_at, ("arrival", "aggregation"))
         self.late_updates = check_choice("late_updates", late_updates, ("all", "latest"))
         self.on_time: dict[int, list[WeightedReply]] = {}
-        """The updates of B_g by group."""
+        """The updates of B_g by group. They are kept as replies, not as a sum, because ``fed.publish`` needs them."""
         self.late: list[WeightedReply] = []
         """The updates of B."""
 
-    @override
-    def allowed_concurrency(self, fed: Federation) -> int:
-        return fed.clients
-
-    @override
-    def unused_settings(self) -> dict[str, str]:
-        found = {**super().unused_settings(), **self.staleness_weight.unused_settings()}
-        if self.staleness_weight.law == "constant":
-            found["strategy.stale_updates"] = found["strategy.staleness_at"] = "with strategy.staleness=constant"
-        if self.compass.min_steps == self.compass.max_steps:
-            found["strategy.first_steps"] = f"with strategy.min_steps={self.compass.max_steps}"
-        found["selection"] = "because all available clients train all the time"
-        return {**found, "local.epochs": f"with strategy.max_steps={self.compass.max_steps}"}
-
-    @override
-    def planned_workload(
-        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
-    ) -> Workload:
-        workload = super().planned_workload(rounds, cohort, clients, edge_of)
-        most = _floor(self.compass.join_factor * self.compass.max_steps)
-        longest = self.jobs["train"].replace(steps=most)
-        return workload._replace(longest_task=longest, steps_vary=self.compass.min_steps < most)
+    # ---- the algorithm -------------------------------------------------------------------------------
 
     def start(self, fed: Federation) -> None:
         """Compute the weights p_i. The clients get their first tasks in :meth:`on_online`."""
-        self.p = objective_weights(fed.samples, self.weighting).tolist()
-
-    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
-        """Compute the p_i again."""
         self.p = objective_weights(fed.samples, self.weighting).tolist()
 
     def on_online(self, fed: Federation, client: int) -> None:
@@ -386,47 +413,33 @@ class FedCompass(Strategy):
     def on_reply(self, fed: Federation, reply: Reply) -> None:
         """Use the first update of a client at once; put others into the buffer of their group or of late updates."""
         arrival = self.compass.arrive(reply.client, fed.now)
-        weight = self._weight(fed, reply)
-        if arrival.group is None:  # the client's first update
+        weight = self._weight(fed, reply)  # c_i is fixed now, and does not fall while the update waits in a buffer
+        if arrival.group is None:
+            # The client's first update has no group to wait for.
             fed.publish(fed.model + self.server(weight * reply["delta"]), used=[reply])
             self._assign(fed, [reply.client])
         elif arrival.kind == "late":
+            # The group has not waited for this update. It is not wasted, but goes into the next group's step.
             self.late.append(WeightedReply(reply, weight))
             self._assign(fed, [reply.client])
         else:
+            # The client gets no task yet. It waits for its group, so that it continues from a model with their updates.
             self.on_time.setdefault(arrival.group, []).append(WeightedReply(reply, weight))
             if arrival.complete:
                 self._aggregate(fed, arrival.group)
 
     def on_timer(self, fed: Federation, timer: Timer) -> None:
-        """Aggregate a group at its deadline."""
+        """Aggregate a group at its deadline, unless this has happened before, or none of its updates has arrived."""
         _, group = timer.tag
         if self.compass.must_aggregate(group):
             self._aggregate(fed, group)
 
-    def on_lost(self, fed: Federation, task: Task, why: str) -> None:
-        """Remove the client from its group, and give it another task, now or when it is online again."""
-        complete_group = self.compass.lose(task.client)
-        if complete_group is not None:
-            self._aggregate(fed, complete_group)
-        self._assign(fed, [task.client])
-
-    @override
-    def hint_after_run(self, fed: Federation) -> str | None:
-        is_default = (
-            self.server_lr == ALPHA and self.stale_updates == "discount" and self.staleness_weight.law != "constant"
-        )
-        if not is_default or (budget := suggested_time_limit(fed)) is None:
-            return None
-        return (
-            f"all clients train at once, so {fed.updates} updates took only {fed.now:.2g} virtual seconds, and "
-            f"FedCompass learns slowly at first, while updates are very stale; compare it by time: {budget}"
-        )
-
     def _weight(self, fed: Federation, reply: Reply) -> float:
         """Return c_i = alpha s(u_i) p_i for the present staleness of an update."""
         s = self.staleness_weight(fed.staleness(reply))
-        return float(self.server_lr * (s if self.stale_updates == "discount" else 1 / s) * self.p[reply.client])
+        if self.stale_updates != "discount":
+            s = 1 / s  # the authors' code has the opposite sign in the exponent, and so amplifies stale updates
+        return float(self.server_lr * s * self.p[reply.client])
 
     def _aggregate(self, fed: Federation, group: int) -> None:
         """Publish x <- x + B_g + B, and give the clients of the group their next tasks."""
@@ -435,11 +448,15 @@ class FedCompass(Strategy):
         self.late = []
         updates = on_time + late
         replies = [each.reply for each in updates]
+
+        # Two options that reproduce the authors' code. An update that the first leaves out still counts as used.
         if self.late_updates == "latest":
-            updates = list({each.reply.client: each for each in late + on_time}.values())
+            updates = _latest_of_each_client(late + on_time)
         if self.staleness_at == "aggregation":
             updates = [WeightedReply(each.reply, self._weight(fed, each.reply)) for each in updates]
-        fed.publish(fed.model + self.server(self.model_change(updates)), used=replies)
+
+        step = self.server(self.model_change(updates))  # the server's optimizer; the default leaves the step as it is
+        fed.publish(fed.model + step, used=replies)
         self._assign(fed, self.compass.disband(group))
 
     def model_change(self, updates: list[WeightedReply]) -> Tensor:
@@ -448,15 +465,81 @@ class FedCompass(Strategy):
         weights = [each.weight for each in updates]
         if not self.normalise:
             return weighted_sum(deltas, weights)
+        # Fast clients make more steps, so their updates are longer and count more than p_i. Dividing by Q_i removes
+        # this bias, as in FedNova, and the factor Q restores the length of the server's step.
         steps = np.array([each.reply.task.steps for each in updates])
-        mean_steps = np.average(steps, weights=[self.p[each.reply.client] for each in updates])
+        p = [self.p[each.reply.client] for each in updates]
+        mean_steps = np.average(steps, weights=p)
         return weighted_sum(deltas, mean_steps * np.array(weights) / steps)
 
     def _assign(self, fed: Federation, clients: list[int]) -> None:
         """Give each online client a task; the others get theirs when they are online."""
         for client in clients:
-            if fed.online[client]:
-                steps, group, deadline = self.compass.assign(client, fed.ready_at)
-                if deadline is not None:
-                    fed.timer(deadline, ("group deadline", group))
-                fed.dispatch(client, steps=steps, tag=f"group={group} steps={steps}")
+            if not fed.online[client]:
+                continue
+            # Plan from fed.ready_at and not from fed.now, because a task only begins when the server's step has ended.
+            task = self.compass.assign(client, fed.ready_at)
+            if task.deadline is not None:  # the client has created a group
+                fed.timer(task.deadline, ("group deadline", task.group))
+            fed.dispatch(client, steps=task.steps, tag=f"group={task.group} steps={task.steps}")
+
+    # ---- cases that the paper does not treat ---------------------------------------------------------
+
+    def on_lost(self, fed: Federation, task: Task, why: str) -> None:
+        """Remove the client from its group, and give it another task, now or when it is online again."""
+        complete_group = self.compass.lose(task.client)
+        if complete_group is not None:
+            self._aggregate(fed, complete_group)
+        self._assign(fed, [task.client])
+
+    def on_samples(self, fed: Federation, before: NDArray[np.int64]) -> None:
+        """Compute the p_i again when the clients of a deployment have changed."""
+        self.p = objective_weights(fed.samples, self.weighting).tolist()
+
+    # ---- what the run reads from the strategy --------------------------------------------------------
+
+    @override
+    def hint_after_run(self, fed: Federation) -> str | None:
+        discounts_stale_updates = self.stale_updates == "discount" and self.staleness_weight.law != "constant"
+        if self.server_lr != ALPHA or not discounts_stale_updates:  # the hint describes the default weights
+            return None
+        budget = suggested_time_limit(fed)
+        if budget is None:
+            return None
+        return (
+            f"all clients train at once, so {fed.updates} updates took only {fed.now:.2g} virtual seconds, and "
+            f"FedCompass learns slowly at first, while updates are very stale; compare it by time: {budget}"
+        )
+
+    @override
+    def allowed_concurrency(self, fed: Federation) -> int:
+        return fed.clients
+
+    @override
+    def unused_settings(self) -> dict[str, str]:
+        found = {**super().unused_settings(), **self.staleness_weight.unused_settings()}
+        if self.staleness_weight.law == "constant":
+            for key in ("strategy.stale_updates", "strategy.staleness_at"):
+                found[key] = "with strategy.staleness=constant"
+        if self.compass.min_steps == self.compass.max_steps:
+            found["strategy.first_steps"] = f"with strategy.min_steps={self.compass.max_steps}"
+        found["selection"] = "because all available clients train all the time"
+        found["local.epochs"] = f"with strategy.max_steps={self.compass.max_steps}"
+        return found
+
+    @override
+    def planned_workload(
+        self, rounds: int, cohort: int, clients: NDArray[np.int64], edge_of: NDArray[np.int64] | None
+    ) -> Workload:
+        workload = super().planned_workload(rounds, cohort, clients, edge_of)
+        most = _floor(self.compass.join_factor * self.compass.max_steps)
+        longest = self.jobs["train"].replace(steps=most)
+        return workload._replace(longest_task=longest, steps_vary=self.compass.min_steps < most)
+
+
+def _latest_of_each_client(updates: list[WeightedReply]) -> list[WeightedReply]:
+    """Return the last update of each client in a list."""
+    latest = {}
+    for update in updates:
+        latest[update.reply.client] = update
+    return list(latest.values())

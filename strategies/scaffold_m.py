@@ -64,18 +64,26 @@ class ScaffoldMomentumSteps(ScaffoldSteps):
     """
 
     beta: float = 0.1
-    gradient_has_weight_decay = direction_has_weight_decay = True
-    corrects_private_parameters = False
+    # Weight decay is part of the loss F_i. So it belongs to g_i, where it is scaled by beta and enters c_i, and must
+    # not be added to the step a second time.
+    gradient_has_weight_decay = True
+    direction_has_weight_decay = True
+    corrects_private_parameters = False  # they never reach the server, so it has neither c nor g for them
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_choice("option", self.option, ("I", "II"))  # SCAFFOLD's "change" does not hold for these steps
+        # SCAFFOLD's option "change" computes c_i from the change of the model, which here also contains the momentum.
+        check_choice("option", self.option, ("I", "II"))
         self.beta = check_number("beta", self.beta, above=0, maximum=1)
         self.require_zero("momentum", "prox", because="it would be applied again in every later round")
         self.require_sgd("g is computed from the length of the clients' steps")
 
     def corrected_by(self, ctx: Context) -> Correction:
-        """Follow beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t)."""
+        """Follow beta (g_i(x) - c_i) + (beta c + (1 - beta) g^t).
+
+        This is the paper's direction beta (g_i(x) - c_i + c) + (1 - beta) g^t in another order. The second bracket is
+        the same for all clients and steps of a round, so the server computes it, and sends it as ``correction``.
+        """
         return Correction(scale=self.beta, minus=ctx.state["control"], plus=ctx.message["correction"])
 
 
@@ -88,7 +96,9 @@ class ScaffoldMomentum(Scaffold):
 
     local_rule: ClassVar[type[ScaffoldMomentumSteps]] = ScaffoldMomentumSteps
     """The rule that wraps the user's ``local``."""
-    weights_on_arrival = Scaffold.weights_on_arrival  # delete this if `aggregate` needs more than sums of updates
+    # A class that overrides `aggregate` loses its base's running sums for large models, unless it states this method
+    # again. Delete this line if your `aggregate` needs more than weighted sums of the updates.
+    weights_on_arrival = Scaffold.weights_on_arrival
     works_on_any_device = True
 
     def __init__(
@@ -101,6 +111,7 @@ class ScaffoldMomentum(Scaffold):
         server: PlainStep | None = None,
     ) -> None:
         rule = self.local_rule.wrapping(local, beta=beta)
+        # Skip the constructor of Scaffold, which would wrap the rule in SCAFFOLD's steps once more.
         FedAvg.__init__(self, rule, weighting, server_lr, round, server)
         rule.require_common_rate("the momentum is the mean update divided by it")
         self.beta = rule.beta
@@ -111,18 +122,22 @@ class ScaffoldMomentum(Scaffold):
         self.momentum = fed.layout.zeros()
 
     def message(self, fed: Federation, task: Task) -> dict[str, Tensor]:
-        """Send beta c + (1 - beta) g^t."""
+        """Send beta c + (1 - beta) g^t. Clients need c and g^t only in this sum, so one vector suffices for both."""
         correction = self.beta * self.control
-        correction += (1 - self.beta) * self.momentum  # in place, which spares each task a new vector
+        correction += (1 - self.beta) * self.momentum  # in place, which saves a vector for each task
         return {"correction": correction.to(fed.layout.dtype)}
 
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
-        """Set g^{t+1}, and continue as SCAFFOLD."""
+        """Set g^{t+1}, and then update c and x as SCAFFOLD does."""
+        # g^{t+1} is the mean direction of all local steps of this round: the mean change of the models, divided by
+        # -eta_l K. It looks as if g^t were forgotten, but every local step has contained (1 - beta) g^t. So g is a
+        # moving average of gradients, which acts in each local step, unlike the server momentum of FedAvgM.
         self.momentum = mean_direction(replies, self.weighting, self.rate)  # self.rate is eta_l in this round
         return self._aggregate_as_scaffold(fed, replies)
 
     def _aggregate_as_scaffold(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
-        # Here, super() keeps its meaning if `aggregate` is pasted into a subclass.
+        # This call has its own method so that you can paste `aggregate` into a subclass and edit it. There, super()
+        # would be ScaffoldMomentum, whose `aggregate` would overwrite your momentum.
         return super().aggregate(fed, replies)
 
 
@@ -138,7 +153,7 @@ class ScaffoldReducedVarianceSteps(ScaffoldMomentumSteps):
     """
 
     def begin(self, ctx: Context) -> None:
-        """Compute x^{t-1} = x^t + gamma g^t."""
+        """Compute x^{t-1} = x^t + gamma g^t by undoing the server's last step, so that it need not be sent."""
         super().begin(ctx)
         self.previous_server_model = ctx.start_copy().addcmul_(ctx.message["gamma"], ctx.message["momentum"])
 
@@ -155,8 +170,10 @@ class ScaffoldReducedVarianceSteps(ScaffoldMomentumSteps):
         """Return g_i(x; b) - beta (c_i - c) + (1 - beta) (g^t - g_i(x^{t-1}; b))."""
         drift = ctx.state["control"] - ctx.message["control"]
         correction = ctx.message["momentum"] - self.own_gradient(ctx, self.previous_server_model, batch)
+        # Both gradients have the same batch, so most of its noise cancels. Only the one at x counts towards c_i^+.
         gradient = self.counted_gradient(ctx, x, batch)
-        return where_shared(ctx, gradient - self.beta * drift + (1 - self.beta) * correction, gradient)
+        corrected = gradient - self.beta * drift + (1 - self.beta) * correction
+        return where_shared(ctx, corrected, gradient)  # private parameters follow the plain gradient
 
 
 class ScaffoldMomentumVR(ScaffoldMomentum):
@@ -204,7 +221,8 @@ class ScaffoldMomentumVR(ScaffoldMomentum):
     def aggregate(self, fed: Federation, replies: Sequence[Reply]) -> Tensor:
         """Set gamma = eta_g eta_l sum_i w_i K_i for x^{t+1}, and continue as SCAFFOLD-M."""
         model = super().aggregate(fed, replies)
-        self.gamma = self.gamma.new_full((1,), self.server_lr * self.rate * mean_steps(replies, self.weighting))
+        gamma = self.server_lr * self.rate * mean_steps(replies, self.weighting)
+        self.gamma = self.gamma.new_full((1,), gamma)  # a message consists of tensors
         return model
 
     weights_on_arrival = Scaffold.weights_on_arrival  # delete this if `aggregate` needs more than sums of updates
