@@ -10,9 +10,10 @@ different numbers of local steps. They are sorted by this number, largest first,
 training are always the first ``ctx.running`` rows.
 """
 
-from fedsim.client.context import Context, Correction, StepTerms, TensorSpec
+from fedsim.client.context import Context, TensorSpec
 from fedsim.client.loss import LossContext, ModelOnBatch
 from fedsim.client.sgd import LocalSGD
+from fedsim.client.steps import Correction, StepTerms
 from fedsim.client.work import PlannedTask, Work
 
 __all__ = [

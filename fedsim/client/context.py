@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedsim.client.steps import Correction, StepFormula, Stepper, StepTerms
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Draw
 from fedsim.optimizers import LayerInputs
@@ -23,36 +24,6 @@ class TensorSpec(NamedTuple):
 
     shape: tuple[int, ...]
     dtype: torch.dtype
-
-
-class StepTerms(NamedTuple):
-    """The settings of :class:`LocalSGD` that add terms to a step ``x <- x - lr * gradient``.
-
-    ``bool(terms)`` is False if there are none, so that the steps are plain SGD.
-    """
-
-    clip: float | None = None
-    weight_decay: float = 0.0
-    prox: float = 0.0
-    momentum: float = 0.0
-
-    def __bool__(self) -> bool:
-        return self != StepTerms()
-
-
-class Correction(NamedTuple):
-    """A direction of the form ``scale * (g - minus) + plus``, with ``g`` the gradient of a step.
-
-    The vectors are ``[n, d]`` or None. ``minus`` and ``plus`` are the same in all steps of a task, and may be ``[d]``.
-    """
-
-    scale: float = 1.0
-    minus: Tensor | None = None
-    plus: Tensor | None = None
-    total: Tensor | None = None
-    """Each step adds its ``g`` to this tensor, in place."""
-    uphill: float = 0.0
-    """If not 0, ``g`` is the gradient at ``x + uphill * grad(x) / max(||grad(x)||, 1e-12)``, over the same batch."""
 
 
 ExampleChange = Callable[[Tensor, Callable[[Tensor], Tensor]], Tensor]
@@ -97,6 +68,7 @@ class Context(ABC):
     samples: NDArray[np.int64]
     private: Tensor | None = None
     _model_copies: ModelCopies
+    """Makes the parameters that a ``TorchOptimizer`` trains."""
 
     @cached_property
     def end(self) -> Tensor:
@@ -223,7 +195,9 @@ class Context(ABC):
 
     def freeze(self, new: Tensor, old: Tensor) -> Tensor:
         """Return ``new``, but the rows of ``old`` for clients that have made all their steps."""
-        return new if self.running == len(new) else torch.where(self.active, new, old)
+        if self.running == len(new):
+            return new
+        return torch.where(self.active, new, old)
 
     def step_along(self, x: Tensor, direction: Tensor) -> Tensor:
         """Return ``x - lr * direction`` as a new tensor ``[n, d]``.
@@ -233,40 +207,32 @@ class Context(ABC):
         k = self.running
         return torch.cat([torch.addcmul(x[:k], self.lr[:k], direction[:k], value=-1.0), x[k:]])
 
-    # The trainer overrides the next four methods with faster ones, which never store a gradient.
-
     def descend(self, x: Tensor, batch: Any) -> None:
         """Make one plain step in place: ``x <- x - lr * grad(x, batch)``."""
+        # Most contexts of the trainer override this with faster code, which never stores the gradient.
         k = self.running
         x[:k].addcmul_(self.lr[:k], self.grad(x, batch)[:k], value=-1.0)
+
+    @property
+    def _stepper(self) -> Stepper:
+        """Makes the steps of this task where it is faster than the rule. The trainer chooses its class."""
+        return Stepper(self)
+
+    # The next three methods offer the stepper to users' rules.
 
     def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
         """Make all steps of :class:`LocalSGD` from ``x`` on, and return the final parameters ``[n, d]``.
 
         The call may overwrite ``x``. If the steps must be made one by one, it changes nothing and returns None.
         """
-        if terms:
-            return None
-        for batch in self.batches():
-            self.descend(x, batch)
-        return x
+        return self._stepper.all_steps(x, StepFormula(terms, follows_gradient=True))
 
     def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
         """Make all steps from ``x`` on along the direction that ``declare`` returns, and return the final parameters.
 
         If the steps must be made one by one, this method changes nothing and returns None.
         """
-        return None
-
-    def _large_steps(
-        self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None], decay: float
-    ) -> Tensor | None:
-        """As :meth:`descend_corrected` for one large model, also with clipping, and with ``decay * x`` in ``g``."""
-        return None
-
-    def _large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
-        """Return a step of SGD for one large model, without a temporary vector for each term; None for other models."""
-        return None
+        return self._stepper.all_steps(x, StepFormula(terms, declare=declare))
 
     def whole_update(self, terms: StepTerms) -> Tensor | None:
         """Make all steps of :class:`LocalSGD` from ``start`` on, and return the change of the parameters ``[n, d]``.
@@ -274,4 +240,6 @@ class Context(ABC):
         The result is the same as from :meth:`start_copy`, :meth:`descend_all` and :meth:`change`. If there is no faster
         code for the three together, this method computes nothing and returns None.
         """
-        return None
+        if not self._stepper.can_update():
+            return None
+        return self._stepper.update(terms)

@@ -36,7 +36,7 @@ from torch import Tensor
 
 from fedsim.client import LocalSGD, TensorSpec
 from fedsim.client.numbers import Numbers, check_numbers, is_changeable, with_numbers
-from fedsim.client.sgd import MAX_STEPS
+from fedsim.client.settings import MAX_STEPS
 from fedsim.core import __version__
 from fedsim.core.checks import check_int, check_seconds
 from fedsim.core.errors import FedsimError, user_traceback, with_place

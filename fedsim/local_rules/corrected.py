@@ -10,6 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from fedsim.client import Context, Correction, LocalSGD
+from fedsim.client.steps import StepFormula
 from fedsim.core.errors import ConfigError
 from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.core.user_code.shortcuts import ending_override
@@ -42,12 +43,14 @@ class CorrectedSGD(LocalSGD):
         return None if _decay_in_gradient(self) else _constant_correction(self, ctx)
 
     @override
-    def _corrected_steps(self, ctx: Context, x: Tensor) -> Tensor | None:
-        end = None
-        if ending_override(self, ["as_correction"]) is None:  # a user's own may round otherwise than the `direction`
-            declare = partial(_constant_correction, self, ctx)
-            end = ctx._large_steps(x, self._terms(), declare, _decay_in_gradient(self))
-        return super()._corrected_steps(ctx, x) if end is None else end
+    def _step_formula(self, ctx: Context) -> StepFormula:
+        formula = super()._step_formula(ctx)
+        if formula.declare is None:
+            return formula
+        if ending_override(self, ["as_correction"]) is not None:  # a user's own may round differently from `direction`
+            return formula
+        declare_exactly = partial(_constant_correction, self, ctx)
+        return formula._replace(declare_exactly=declare_exactly, decay=_decay_in_gradient(self))
 
     @classmethod
     @override

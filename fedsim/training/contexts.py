@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
 from functools import cached_property, partial
-from numbers import Real
 from typing import Any, TypeVar, cast
 from zlib import crc32
 
@@ -17,9 +15,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from fedsim.client import Context, Correction, LocalSGD, StepTerms
+from fedsim.client import Context, LocalSGD
 from fedsim.client.context import ConvexBound, ExampleChange, ExampleChoice
 from fedsim.client.passes import PassCounter, Passes
+from fedsim.client.steps import Stepper
 from fedsim.core.randomness import Draw, Randomness
 from fedsim.core.tensors.device_copies import moved
 from fedsim.core.tensors.step_losses import StepLosses, collecting
@@ -32,19 +31,11 @@ from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.counting import CountingContext
 from fedsim.training.engines import ClosedForm
 from fedsim.training.interfaces import Engine
-from fedsim.training.large_steps import LargeSteps, StepsInC, StepsInPieces, is_dense
 from fedsim.training.native import NativeEngine
 from fedsim.training.stacks import stacked, start_vectors
 from fedsim.training.tasks import TaskInput
 
-LARGE = 2**18
-"""From this number of parameters, a step with extra terms is made in place, see :mod:`fedsim.training.large_steps`."""
-
 _Batch = TypeVar("_Batch")
-
-
-class CorrectionTypeError(TypeError):
-    """``as_correction`` has returned another type."""
 
 
 class StackContext(Context):
@@ -60,7 +51,7 @@ class StackContext(Context):
     """
 
     finite: list[bool] | None = None
-    """For each row whether the result of :meth:`update` is finite; None if unknown."""
+    """For each row whether the result of :meth:`Stepper.update` is finite; None if unknown."""
     statistics: Tensor | None = None
     """``[n, b]``: the running statistics (of batch normalisation) in each client's model; None if it has none."""
     full_pass_statistics: Tensor | None = None
@@ -69,6 +60,10 @@ class StackContext(Context):
     """The ``steps`` that the rule has set for the first task, if these are more than it has batches for."""
     counter: PassCounter | None = None
     """Counts the passes of a rule that does not declare them."""
+    protects_examples = False
+    """True with DP-SGD, where every gradient must come from :meth:`grad`."""
+    make_stepper: Callable[[Any], Stepper] = Stepper
+    """The result of :func:`~fedsim.training.steppers.stepper_for`."""
     losses_of: Callable[[Tensor, int, Tensor | None], Tensor]
     """:meth:`Problem.example_losses`."""
     features_of: Callable[[Tensor, int, str | None], tuple[Tensor, Tensor]]
@@ -102,6 +97,12 @@ class StackContext(Context):
         if self.counter is None:
             return rule.run(self)
         return rule.run(cast(Context, CountingContext(self, self.counter, self.rows_in)))
+
+    @property
+    @override
+    def _stepper(self) -> Stepper:
+        # The stepper is not stored: it refers to this context, and such a cycle would keep their vectors in memory.
+        return self.make_stepper(self)
 
     def passes_of(self, row: int) -> Passes | None:
         """Return the passes of a task after the rule has run; None if they were not counted."""
@@ -151,17 +152,23 @@ class StackContext(Context):
     def start(self, start: Tensor) -> None:
         self._writable_start = start
 
-    def _current_start(self) -> Tensor:
-        """Return ``start`` without copying it: ``[n, d]``, or ``[d]`` if all rows are equal."""
-        return self._downloaded if self._writable_start is None else self._writable_start
+    def uncopied_start(self) -> Tensor:
+        """Return ``start`` for reading only: ``[n, d]``, or ``[d]`` if all rows are equal."""
+        if self._writable_start is None:
+            return self._downloaded
+        return self._writable_start
+
+    def empty_stack(self) -> Tensor:
+        """Return new memory for the parameters of all rows, ``[n, d]``."""
+        return aligned_stack(len(self.clients), self._downloaded)
 
     @override
     def start_copy(self) -> Tensor:
-        return aligned_stack(len(self.clients), self._downloaded).copy_(self._current_start())
+        return self.empty_stack().copy_(self.uncopied_start())
 
     @override
     def change(self, x: Tensor) -> Tensor:
-        return torch.sub(x, self._current_start(), out=aligned_stack(len(x), x))
+        return torch.sub(x, self.uncopied_start(), out=aligned_stack(len(x), x))
 
     @override
     def step_along(self, x: Tensor, direction: Tensor) -> Tensor:
@@ -179,8 +186,12 @@ class StackContext(Context):
     def loss(self, x: Tensor, batch: Any = None) -> Tensor:
         means = np.zeros((len(x), 1))
         for row in range(len(x)):
-            examples = None if batch is None else torch.from_numpy(self._positions_in(batch, row))
-            if self.samples[row] if examples is None else len(examples):
+            if batch is None:
+                examples, count = None, self.samples[row]
+            else:
+                examples = torch.from_numpy(self._positions_in(batch, row))
+                count = len(examples)
+            if count:
                 means[row] = self._losses_in_row(x, row, examples).mean()
         return torch.from_numpy(means).to(x.device)
 
@@ -230,9 +241,6 @@ class StackContext(Context):
 class ProblemContext(StackContext):
     """The context of a single task whose gradients the problem itself computes."""
 
-    steps_in_c = False
-    """Whether C makes the steps of a large model, given their gradients."""
-
     def __init__(
         self, tasks: Sequence[TaskInput], batches: StackBatches, randomness: Randomness, device: torch.device,
         problem: Problem,
@@ -263,7 +271,9 @@ class ProblemContext(StackContext):
     @override
     def batches(self) -> Iterator[Any]:
         for step, batch in self._until_last_step(self._stack_batches.unpadded()):
-            self.step, self._batch, self.step_losses.rows_in_step = step, batch, 1
+            self.step = step
+            self.step_losses.rows_in_step = 1
+            self._batch = batch
             yield batch
 
     @override
@@ -273,8 +283,11 @@ class ProblemContext(StackContext):
 
     @override
     def grad(self, x: Tensor, batch: Any = None) -> Tensor:
-        with collecting(None) if batch is None else nullcontext():
-            return self._gradient(x, batch, (self._own_loss or self._problem).gradient)
+        compute = (self._own_loss or self._problem).gradient
+        if batch is not None:
+            return self._gradient(x, batch, compute)
+        with collecting(None):  # the loss over all examples is not that of a step
+            return self._gradient(x, None, compute)
 
     @override
     def loss(self, x: Tensor, batch: Any = None) -> Tensor:
@@ -285,12 +298,17 @@ class ProblemContext(StackContext):
     @override
     def grad_of_part(self, x: Tensor, client: int, begin: int, end: int) -> Tensor:
         seed, part = self._seed_of_copies(x, client, begin), torch.arange(begin, end)
-        return self._gradient(x, None, lambda x, *_: (self._own_loss or self._problem).gradient(x, client, part, seed))
+
+        def over_part(whole: Tensor, *_: Any) -> Tensor:  # ignores the task's own client, batch and seed
+            return (self._own_loss or self._problem).gradient(whole, client, part, seed)
+
+        return self._gradient(x, None, over_part)
 
     @override
     def grad_at(self, x: Tensor, batch: Any, change: ExampleChange) -> Tensor:
-        compute = self._problem.gradient_at if self._own_loss is None else self._own_loss.gradient
-        return self._gradient(x, batch, partial(compute, change=change))
+        if self._own_loss is None:
+            return self._gradient(x, batch, partial(self._problem.gradient_at, change=change))
+        return self._gradient(x, batch, partial(self._own_loss.gradient, change=change))
 
     @override
     def layer_inputs(self, x: Tensor) -> Sequence[LayerInputs]:
@@ -304,8 +322,10 @@ class ProblemContext(StackContext):
     def _closed_form(self) -> ClosedForm | None:
         """Computes the inputs of all layers, for optimizers that need them. None if not all layers are linear."""
         chain = self._problem.chain()
+        if chain is None:
+            return None
         device = self.lr.device
-        return None if chain is None else ClosedForm(chain, device, device_examples(self._problem, device))
+        return ClosedForm(chain, device, device_examples(self._problem, device))
 
     def _gradient(self, x: Tensor, batch: Any, compute: Callable[..., Tensor]) -> Tensor:
         """Return the gradient ``[1, p]`` that ``compute``, a method of the problem, returns for the client's model."""
@@ -314,9 +334,9 @@ class ProblemContext(StackContext):
             x = x.clone()
         if self.statistics is None and not self._problem.counters:
             return compute(x[0], self._task.client, batch, self._model_seed()).unsqueeze(0)
-        whole = self._with_statistics(x, x[:, :0] if self.statistics is None else self.statistics)
+        whole = self._with_statistics(x)
         gradient = compute(whole, self._task.client, batch, self._model_seed())
-        if x.stride(1):
+        if x.stride(1):  # keep a change of the weights, unless the numbers of an expanded `x` share their memory
             x[0].detach().copy_(whole[: x.shape[1]])
         if self.statistics is None:  # the buffer has served to keep the counters, which a new vector would reset
             return gradient.unsqueeze(0)
@@ -324,7 +344,7 @@ class ProblemContext(StackContext):
         # a rule may compute further gradients at other parameters than those of the model.
         if batch is not None and self._statistics_step < self.step:
             self._statistics_step = self.step
-            self.statistics = whole[x.shape[1] :].clone().unsqueeze(0)
+            self.keep_statistics(whole[x.shape[1] :])
         elif batch is None and self.full_pass_statistics is None:
             self.full_pass_statistics = whole[x.shape[1] :].clone().unsqueeze(0)
         return gradient[: x.shape[1]].unsqueeze(0)
@@ -332,81 +352,46 @@ class ProblemContext(StackContext):
     @override
     def descend(self, x: Tensor, batch: Any) -> None:
         if self._own_loss is not None:
-            super().descend(x, batch)
+            super().descend(x, batch)  # through `grad`, because the problem's step would follow the problem's loss
             return
         if self.statistics is None:
-            self._problem.descend(x[0], self._task.client, batch, self._model_seed(), self.lr[0])
+            self.descend_joined(x[0], batch)
             return
-        whole = self._with_statistics(x, self.statistics)
+        whole = self._with_statistics(x)
+        self.descend_joined(whole, batch)
+        x[0] = whole[: x.shape[1]]
+        self.keep_statistics(whole[x.shape[1] :])
+
+    # A rule trains the parameters `[1, p]`, but the problem needs them joined with the running statistics, as one
+    # vector `[p + b]`. With the next four methods, a stepper joins them once for all steps.
+
+    def joined_model(self, x: Tensor) -> Tensor:
+        """Return the parameters ``x [1, p]`` and the running statistics as one vector, which the caller may keep."""
+        whole = self._with_statistics(x)
+        self._buffer = None  # otherwise the next gradient would overwrite it
+        return whole
+
+    def descend_joined(self, whole: Tensor, batch: Any) -> None:
+        """Make one plain step of a joined model in place."""
         self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
-        x[0], self.statistics = whole[: x.shape[1]], whole[x.shape[1] :].clone().unsqueeze(0)
 
-    @override
-    def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
-        if self._own_loss is not None or not self._is_large(x, *terms) or (self.statistics is None and not terms):
-            return super().descend_all(x, terms)
-        return self._descend_in_place(x, terms, Correction() if terms else None)
+    def gradient_of_joined(self, whole: Tensor, batch: Any) -> list[Tensor]:
+        """Return the gradient of a step in consecutive parts, and update the statistics in the joined model."""
+        self._statistics_step = self.step
+        return self._problem._gradient_parts(whole, self._task.client, batch, self._model_seed())
 
-    @override
-    def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
-        # A user's declaration may round otherwise than the `direction`, which runs with clipping or without C follow.
-        return self._large_steps(x, terms, declare, 0.0) if self.steps_in_c and terms.clip is None else None
-
-    @override
-    def _large_steps(
-        self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None], decay: float
-    ) -> Tensor | None:
-        if self._own_loss is not None or not self._is_large(x, *terms, decay):
-            return None
-        correction = _declared(x, terms._replace(clip=None), declare)
-        if correction is None or correction.uphill or not is_dense(correction):
-            return None
-        return self._descend_in_place(x, terms, correction, decay)
-
-    @override
-    def _large_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: dict[str, Tensor]) -> Tensor | None:
-        if not (self._is_large(x, *terms) and terms and x.shape[1] == self._current_start().shape[-1]):
-            return None
-        if not all(each.shape == x.shape and each.dtype is x.dtype for each in (g, memory.get("v", g))):
-            return None
-        new = aligned_stack(1, x).copy_(x)  # the rule may have kept `x`, and also the velocity
-        steps = self._steps(new, terms, Correction())
-        if steps.velocity is not None:
-            memory["v"] = steps.velocity[None].copy_(memory["v"]) if "v" in memory else steps.velocity[None]
-        steps.make(g[0])
-        return new
-
-    def _is_large(self, x: Tensor, *factors: object) -> bool:
-        """Return whether :class:`LargeSteps` can make the steps, and are worth it. A rule's factors may be tensors."""
-        if x.shape[-1] <= LARGE or not x.is_cpu or not x.dtype is self.lr.dtype is torch.float32:
-            return False
-        return len(x) == self.lr.numel() == 1 and all(isinstance(each, Real | None) for each in factors)
-
-    def _steps(self, x: Tensor, terms: StepTerms, correction: Correction, decay: float = 0.0) -> LargeSteps:
-        kind = StepsInC if self.steps_in_c else StepsInPieces
-        return kind(x, self._current_start(), self.lr, terms, correction, decay)
-
-    def _descend_in_place(
-        self, x: Tensor, terms: StepTerms, correction: Correction | None, decay: float = 0.0
-    ) -> Tensor:
-        """Make all steps in one new vector, and return it. ``correction`` is None for plain steps."""
-        size = x.shape[1]
-        whole = self._with_statistics(x, x[:, :0] if self.statistics is None else self.statistics)
-        self._buffer, x = None, whole[:size].unsqueeze(0)  # the vector belongs to the rule from now on
-        steps = self._steps(x, terms, correction or Correction(), decay)
-        for batch in self.batches():
-            if correction is None:
-                self._problem.descend(whole, self._task.client, batch, self._model_seed(), self.lr[0])
-            else:
-                steps.make(*self._problem._gradient_parts(whole, self._task.client, batch, self._model_seed()))
+    def keep_statistics(self, statistics: Tensor) -> None:
+        """Store a copy of the running statistics ``[b]`` at the end of a joined model, if the model has any."""
         if self.statistics is not None:
-            self.statistics = whole[size:].clone().unsqueeze(0)
-            self._statistics_step = self._statistics_step if correction is None else self.step
-        return x
+            self.statistics = statistics.clone().unsqueeze(0)
 
-    def _with_statistics(self, x: Tensor, statistics: Tensor) -> Tensor:
+    def _with_statistics(self, x: Tensor) -> Tensor:
         """Return a client's parameters ``x [1, p]`` and statistics as one vector, which the next call overwrites."""
-        self._buffer = torch.cat([x[0], statistics[0]], out=self._buffer)
+        if self.statistics is None:
+            statistics = x[0, :0]  # none, with the dtype and the device of `x`
+        else:
+            statistics = self.statistics[0]
+        self._buffer = torch.cat([x[0], statistics], out=self._buffer)
         return self._buffer
 
     def _model_seed(self) -> int:
@@ -449,6 +434,7 @@ class EngineContext(StackContext):
         is_padding = (batch.scale[row, :, 0] == 0).cpu().numpy()
         used = batch.examples[row].cpu().numpy()[~is_padding]  # positions in the data set
         all_examples = self._engine.examples_of(self.clients[row : row + 1]).numpy()
+        # Find each used example among those of the client, which need not be sorted.
         order = np.argsort(all_examples)
         positions: Integers = order[np.searchsorted(all_examples, used, sorter=order)]
         return positions
@@ -480,7 +466,7 @@ class EngineContext(StackContext):
             examples = moved(self._engine.examples_of(clients[row : row + 1])[part], x.device)
             if len(examples):
                 batch = Batch(examples.unsqueeze(0), x.new_full((1, len(examples), 1), 1.0 / len(examples)))
-                with collecting(None):
+                with collecting(None):  # this loss is not that of a step
                     self._engine.gradient(x[row : row + 1], batch, out[row : row + 1])
 
     @override
@@ -493,59 +479,18 @@ class EngineContext(StackContext):
     def descend(self, x: Tensor, batch: Batch) -> None:
         self._engine.descend(x, batch, self.lr)
 
+    @property
+    def kernel(self) -> NativeEngine | None:
+        """The engine, if it is the C kernel."""
+        if isinstance(self._engine, NativeEngine):
+            return self._engine
+        return None
 
-class NativeContext(EngineContext):
-    """The context of a stack for which one call of C makes all steps, unless the local rule changes the steps."""
-
-    _engine: NativeEngine
-
-    @override
-    def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor:
-        # With extra terms, train a copy: other contexts then make the steps one by one, which does not change `x`.
-        if terms or not is_aligned(x):
-            x = aligned_stack(len(x), x).copy_(x)
-        self._engine.descend_all(x, self._blocks(x), self.lr, self._start_like(x), terms)
-        self.step = int(self.steps[0]) - 1  # the first task has the most steps
-        return x
-
-    @override
-    def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Tensor | None:
-        if (correction := _declared(x, terms, declare)) is None:
-            return None
-        x = aligned_stack(len(x), x).copy_(x)  # steps that are made one by one do not change `x` either
-        blocks = self._blocks(x)
-        self._engine.descend_corrected(x, blocks, self.lr, self._start_like(x), terms, correction)
-        self.step = int(self.steps[0]) - 1
-        return x
-
-    @override
-    def whole_update(self, terms: StepTerms) -> Tensor | None:
-        if self.private is not None:  # the trainer reads private parameters from `end`, which this method does not set
-            return None
-        new = aligned_stack(len(self.clients), self._downloaded)
-        self.finite = self._engine.update(new, self._blocks(new), self.lr, self._start_like(new), terms)
-        return new
-
-    def _blocks(self, x: Tensor) -> Iterable[Block]:
-        """Return the examples of all steps. C adds the loss of each of these steps."""
-        self.step_losses.rows_in_step = len(x)
+    def example_blocks(self, x: Tensor) -> Iterable[Block]:
+        """Return the examples of all steps, for one call of the kernel that trains ``x [n, d]``."""
+        self.step_losses.rows_in_step = len(x)  # C adds the loss of each of these steps
         batches = self._stack_batches
-        if self.steps[0] != batches.steps[0]:
+        if self.steps[0] != batches.steps[0]:  # the rule has changed `steps`
             batches = batches.first_steps(max(math.ceil(self.steps[0]), 0))
             self._set_made_steps(int(batches.steps[0]))
         return batches.blocks(x)
-
-    def _start_like(self, x: Tensor) -> Tensor:
-        """Return ``start`` as C needs it: ``[n, d]``, or ``[d]`` for all rows; contiguous, with the dtype of ``x``."""
-        start = self._current_start().to(x.dtype)
-        return (start if start.shape == x.shape[1:] else start.expand_as(x)).contiguous()
-
-
-def _declared(x: Tensor, terms: StepTerms, declare: Callable[[], Correction | None]) -> Correction | None:
-    """Return the correction that a rule declares; None if it has none that C can apply to the steps of ``x``."""
-    correction = declare()
-    if not isinstance(correction, Correction | None):
-        raise CorrectionTypeError(
-            f"as_correction must return a fedsim.Correction or None, not a {type(correction).__name__}; or delete it"
-        )
-    return correction if correction is not None and NativeEngine.can_correct(x, terms, correction) else None

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,8 +14,8 @@ from torch import Tensor
 from fedsim.client import Context, Correction, StepTerms
 from fedsim.client.context import ExampleChange
 from fedsim.client.passes import PassCounter
-
-Declare = Callable[[], Correction | None]
+from fedsim.client.steps import Declare, StepFormula, Stepper
+from fedsim.optimizers.base import Memory
 
 
 @Context.register
@@ -102,29 +103,54 @@ class CountingContext:
         self._counted.descend(x, batch)
         self._count("gradient", batch)
 
-    def whole_update(self, terms: StepTerms) -> Tensor | None:
-        return self._after_all_steps(self._counted.whole_update(terms))
+    @property
+    def _stepper(self) -> Stepper:
+        return _CountingStepper(self._counted, self._counter)
 
-    def descend_all(self, x: Tensor, terms: StepTerms) -> Tensor | None:
-        return self._after_all_steps(self._counted.descend_all(x, terms))
+    # These methods must use the stepper above, and not that of the counted context.
+    descend_all = Context.descend_all
+    descend_corrected = Context.descend_corrected
+    whole_update = Context.whole_update
 
-    def descend_corrected(self, x: Tensor, terms: StepTerms, declare: Declare) -> Tensor | None:
-        goes_uphill = False
 
-        def noted() -> Correction | None:
-            nonlocal goes_uphill
-            correction = declare()
-            goes_uphill = isinstance(correction, Correction) and bool(correction.uphill)
-            return correction
+class _CountingStepper(Stepper):
+    """Stands for the stepper of a context, and counts the gradients of the steps that it makes."""
 
-        end = self._counted.descend_corrected(x, terms, noted)
-        return self._after_all_steps(end, gradients_per_step=2 if goes_uphill else 1)
+    ctx: Context
 
-    def _large_steps(self, x: Tensor, terms: StepTerms, declare: Declare, decay: float) -> Tensor | None:
-        return self._after_all_steps(self._counted._large_steps(x, terms, declare, decay))
+    def __init__(self, ctx: Context, counter: PassCounter) -> None:
+        super().__init__(ctx)
+        self._counted, self._counter = ctx._stepper, counter
+        self._gradients_per_step = 1
 
-    def _after_all_steps(self, result: Tensor | None, gradients_per_step: int = 1) -> Tensor | None:
-        """Count the steps that one call has made, and return its result. With None, it has made none."""
-        if result is not None:
-            self._counter.add_in_steps("gradient", gradients_per_step * np.asarray(self._counted.steps))
-        return result
+    def can_update(self) -> bool:
+        return self._counted.can_update()
+
+    def update(self, terms: StepTerms) -> Tensor:
+        change = self._counted.update(terms)
+        self._count_steps()
+        return change
+
+    def all_steps(self, x: Tensor, formula: StepFormula) -> Tensor | None:
+        if formula.declare is not None:
+            formula = formula._replace(declare=partial(self._noted, formula.declare))
+        end = self._counted.all_steps(x, formula)
+        if end is not None:
+            self._count_steps()
+        return end
+
+    def can_fuse(self, x: Tensor, g: Tensor, terms: StepTerms, memory: Memory) -> bool:
+        return self._counted.can_fuse(x, g, terms, memory)
+
+    def fused_step(self, x: Tensor, g: Tensor, terms: StepTerms, memory: Memory) -> Tensor:
+        return self._counted.fused_step(x, g, terms, memory)  # `g` was counted when the rule computed it
+
+    def _noted(self, declare: Declare) -> Correction | None:
+        """Return the declared correction, and note whether its step uphill needs a second gradient."""
+        correction = declare()
+        if isinstance(correction, Correction) and correction.uphill:
+            self._gradients_per_step = 2
+        return correction
+
+    def _count_steps(self) -> None:
+        self._counter.add_in_steps("gradient", self._gradients_per_step * np.asarray(self.ctx.steps))

@@ -38,16 +38,25 @@ class LargeSteps(ABC):
     def __init__(
         self, x: Tensor, start: Tensor, lr: Tensor, terms: StepTerms, correction: Correction, decay: float = 0.0
     ) -> None:
-        self._x, self._start, self._lr, self._terms = x[0], start.reshape(-1), lr[0], terms
-        self._correction, self._decay = correction, decay
-        self._corrects = bool(decay or correction.scale != 1) or any(each is not None for each in _vectors(correction))
+        self._x, self._start, self._lr = x[0], start.reshape(-1), lr[0]
+        self._terms, self._correction, self._decay = terms, correction, decay
+        has_vectors = any(each is not None for each in _vectors(correction))
+        self._corrects = bool(decay or correction.scale != 1 or has_vectors)
+        """Whether the direction differs from the gradient."""
         self._direction: Tensor | None = None
-        self.velocity = torch.zeros_like(self._x) if terms.momentum else None
+        """Memory for the corrected gradient ``[p]``, which all steps share; None until a step needs it."""
+        self.velocity: Tensor | None = None
+        """``[p]``; None without momentum."""
+        if terms.momentum:
+            self.velocity = torch.zeros_like(self._x)
 
     def make(self, *parts: Tensor) -> None:
         """Make one step, given consecutive parts of its gradient ``[p]``. The last one may have further numbers."""
-        direction, clip = self._corrected(parts), self._terms.clip
-        self._descend(direction, 1.0 if clip is None else clipping_factors(direction[None], clip).item())
+        direction = self._corrected(parts)
+        factor = 1.0
+        if self._terms.clip is not None:
+            factor = clipping_factors(direction[None], self._terms.clip).item()
+        self._descend(direction, factor)
 
     @abstractmethod
     def _descend(self, direction: Tensor, factor: float) -> None:
@@ -65,8 +74,9 @@ class LargeSteps(ABC):
 
     def _placed(self, parts: Sequence[Tensor]) -> Iterator[tuple[Tensor, int]]:
         """Yield each part with its position. A user's problem may return them with another type or stride."""
-        edges = pairwise([0, *accumulate(map(len, parts[:-1])), len(self._x)])
-        for part, (begin, end) in zip(parts, edges, strict=True):
+        # The last part ends with the parameters. Its further numbers belong to the running statistics.
+        edges = [0, *accumulate(len(part) for part in parts[:-1]), len(self._x)]
+        for part, (begin, end) in zip(parts, pairwise(edges), strict=True):
             yield part[: end - begin].to(self._x).expand(end - begin).contiguous(), begin
 
     @abstractmethod
@@ -79,7 +89,7 @@ class StepsInPieces(LargeSteps):
 
     @override
     def _correct(self, gradient: Tensor, begin: int, direction: Tensor) -> None:
-        minus, plus, total = (None if each is None else each.view(-1) for each in _vectors(self._correction))
+        minus, plus, total = map(_flat, _vectors(self._correction))
         for at in range(0, len(gradient), PIECE):
             part = gradient[at : at + PIECE]
             piece = slice(begin + at, begin + at + len(part))
@@ -121,16 +131,14 @@ class StepsInC(LargeSteps):
     def make(self, *parts: Tensor) -> None:
         if self._terms.clip is None and not self._decay:
             self._in_one_pass(parts, self._correction)
-        else:
+        else:  # the one pass of C can neither compute a norm first, nor add the decay before the correction
             super().make(*parts)
 
     @override
     def _correct(self, gradient: Tensor, begin: int, direction: Tensor) -> None:
-        out, own, *vectors = _addresses(begin, direction, self._x, *_vectors(self._correction))
-        compiled().correct(
-            instruction_sets()[0], len(gradient), (out, gradient.data_ptr(), own), self._decay,
-            (self._correction.scale, *vectors),
-        )  # fmt: skip
+        vectors = _address(direction, begin), gradient.data_ptr(), _address(self._x, begin)
+        correction = _correction_for_c(self._correction, begin)
+        compiled().correct(instruction_sets()[0], len(gradient), vectors, self._decay, correction)
 
     @override
     def _descend(self, direction: Tensor, factor: float) -> None:
@@ -139,12 +147,12 @@ class StepsInC(LargeSteps):
     def _in_one_pass(self, parts: Sequence[Tensor], correction: Correction) -> None:
         x, terms, lr = self._x, self._terms, self._lr.item()
         start = self._start.to(x).expand_as(x).contiguous()  # a user's rule may set it, and C does not check it
+        factors = terms.weight_decay, terms.prox, terms.momentum
         for gradient, begin in self._placed(parts):
-            own, *others = _addresses(begin, x, start, self.velocity, *_vectors(correction))
+            vectors = _address(x, begin), gradient.data_ptr(), _address(start, begin), _address(self.velocity, begin)
             compiled().step(
-                instruction_sets()[0], len(gradient), (own, gradient.data_ptr(), *others[:2]), lr,
-                (terms.weight_decay, terms.prox, terms.momentum), (correction.scale, *others[2:]),
-            )  # fmt: skip
+                instruction_sets()[0], len(gradient), vectors, lr, factors, _correction_for_c(correction, begin)
+            )
 
 
 def is_dense(correction: Correction) -> bool:
@@ -156,5 +164,19 @@ def _vectors(correction: Correction) -> tuple[Tensor | None, ...]:
     return correction.minus, correction.plus, correction.total
 
 
-def _addresses(position: int, *vectors: Tensor | None) -> list[int]:
-    return [0 if each is None else each.data_ptr() + position * each.element_size() for each in vectors]
+def _flat(vector: Tensor | None) -> Tensor | None:
+    if vector is None:
+        return None
+    return vector.view(-1)
+
+
+def _correction_for_c(correction: Correction, position: int) -> tuple[float, ...]:
+    """Return the scale of a correction, and the addresses of its three vectors from a position on."""
+    return correction.scale, *(_address(each, position) for each in _vectors(correction))
+
+
+def _address(vector: Tensor | None, position: int) -> int:
+    """Return the address of a number in a vector; 0, the null pointer of C, for None."""
+    if vector is None:
+        return 0
+    return vector.data_ptr() + position * vector.element_size()

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedsim.client import LocalSGD
 from fedsim.core.tensors.gpu_errors import is_rejection
-from fedsim.training.contexts import CorrectionTypeError
+from fedsim.training.steppers import CorrectionTypeError
 from fedsim.training.tasks import TaskInput
 
 TRIAL_RATE = 0.01

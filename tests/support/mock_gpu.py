@@ -59,11 +59,10 @@ class MockGpu(TorchFunctionMode):
 
 
 class ContextOnGpu:
-    """A context whose tensors are on the GPU, as are the results of its methods."""
+    """A context, or its stepper, whose tensors are on the GPU, as are the results of its methods."""
 
     def __init__(self, context: Any, gpu: MockGpu) -> None:
         vars(self).update(_context=context, _gpu=gpu)
-        gpu.put([context.state, context.message])
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._context, name, value)
@@ -72,6 +71,8 @@ class ContextOnGpu:
         if name in ("state", "message"):
             return getattr(self._context, name)
         value = self._unchecked(getattr, self._context, name)
+        if name == "_stepper":
+            return ContextOnGpu(value, self._gpu)
         if name == "batches":
             steps = value()
             return lambda: iter(lambda: self._unchecked(next, steps, self), self)  # self marks the end
@@ -92,6 +93,7 @@ def on_gpu(run: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
         if isinstance(context, ContextOnGpu):  # called by super()
             return run(rule, context)
         with MockGpu() as gpu:
+            gpu.put([context.state, context.message])
             return run(rule, ContextOnGpu(context, gpu))
 
     return run_on_gpu

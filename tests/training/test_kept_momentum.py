@@ -14,7 +14,7 @@ from fedsim.strategies.centralized import Centralized
 from fedsim.strategies.dpsgd import DPSGD
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fednova import FedNova
-from fedsim.training import contexts
+from fedsim.training import steppers
 
 X = torch.randn(40, 5, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)
@@ -62,7 +62,7 @@ def test_clients_with_unequal_steps(rule, more):
 
 
 def test_the_steps_of_large_models(monkeypatch):
-    monkeypatch.setattr(contexts, "LARGE", 0)
+    monkeypatch.setattr(steppers, "LARGE", 0)
     torch.testing.assert_close(trained(FedAvg(OwnLoss(**KEPT))), by_loop())
 
 

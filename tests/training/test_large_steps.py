@@ -22,7 +22,7 @@ from fedsim.strategies.fedavg_m import FedAvgMomentum
 from fedsim.strategies.feddyn import FedDyn
 from fedsim.strategies.scaffold import Scaffold
 from fedsim.strategies.scaffold_m import ScaffoldMomentum
-from fedsim.training import contexts, large_steps
+from fedsim.training import large_steps, steppers
 from fedsim.training.native import instruction_sets
 
 
@@ -42,7 +42,7 @@ class StepByStep(LocalSGD):
 def test_steps_in_pieces_have_the_bits_of_whole_steps(
     norm: Any, terms: dict[str, float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(steppers, "LARGE", 256)
     monkeypatch.setattr(large_steps, "PIECE", 64)
     problem = prepared(nn.Sequential(nn.Linear(21, 17), norm(17), nn.Linear(17, 3)), (21,), 9, 5, 0)
     found, expected = (
@@ -77,7 +77,7 @@ def trained(strategy, norm, private="none", make=fedsim.Classification, **more):
 @pytest.mark.parametrize("name", METHODS)
 def test_so_do_steps_in_c(name, norm, monkeypatch):
     expected, made, make = trained(METHODS[name](), norm), [], large_steps.StepsInC.make
-    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(steppers, "LARGE", 256)
     monkeypatch.setattr(large_steps.StepsInC, "make", lambda *given: made.append(make(*given)))
     torch.testing.assert_close(trained(METHODS[name](), norm), expected, rtol=0, atol=0)
     assert made
@@ -123,7 +123,7 @@ def test_clipped_steps_have_the_bits_of_the_formulas(name, kernel, monkeypatch):
         return trained(METHODS_WITH_CLIPPING[name](), nn.BatchNorm1d, pool=InlinePool(kernel=kernel))
 
     expected, makers, make = model(), [], large_steps.LargeSteps.make
-    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(steppers, "LARGE", 256)
     monkeypatch.setattr(large_steps, "PIECE", 64)
     monkeypatch.setattr(large_steps.LargeSteps, "make", lambda own, *parts: makers.append(own) or make(own, *parts))
     torch.testing.assert_close(model(), expected, rtol=0, atol=0)
@@ -133,7 +133,7 @@ def test_clipped_steps_have_the_bits_of_the_formulas(name, kernel, monkeypatch):
 
 def test_a_tensor_as_a_factor_gets_the_steps_of_a_small_model(monkeypatch):
     expected = trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm)
-    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(steppers, "LARGE", 256)
     torch.testing.assert_close(trained(FedAvg(Adapting(**TERMS)), nn.LayerNorm), expected, rtol=0, atol=0)
 
 
@@ -144,7 +144,7 @@ def test_private_layers_and_private_examples_get_the_steps_of_a_small_model(name
         return trained(METHODS[name](), nn.LayerNorm, "head"), trained(METHODS[name](), nn.LayerNorm, privacy=privacy)
 
     expected = both()
-    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(steppers, "LARGE", 256)
     torch.testing.assert_close(both(), expected, rtol=0, atol=0)
 
 
@@ -156,7 +156,7 @@ class Halved(fedsim.Classification):
 @pytest.mark.parametrize("make", [Halved, partial(fedsim.Classification, micro_batch=2)])
 def test_own_gradients_and_micro_batches_get_the_steps_of_a_small_model(make, monkeypatch):
     expected = trained(FedAvg(EXTRAS), nn.BatchNorm1d, make=make)
-    monkeypatch.setattr(contexts, "LARGE", 256)
+    monkeypatch.setattr(steppers, "LARGE", 256)
     torch.testing.assert_close(trained(FedAvg(EXTRAS), nn.BatchNorm1d, make=make), expected, rtol=0, atol=0)
 
 

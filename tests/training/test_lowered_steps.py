@@ -38,7 +38,7 @@ def work(run):
 @pytest.mark.parametrize("path", PATHS)
 def test_every_path_follows_the_rule(path, kind, momentum, monkeypatch, caplog):
     if path == "large":
-        monkeypatch.setattr("fedsim.training.contexts.LARGE", 1)
+        monkeypatch.setattr("fedsim.training.steppers.LARGE", 1)
     lowered = simulate(kind(DeclaredTired(steps=3, momentum=momentum)), path)
     given = simulate(kind(fedsim.LocalSGD(steps=[0, 1, 2, 3, 3], momentum=momentum)), path)
     torch.testing.assert_close(lowered.model, given.model)

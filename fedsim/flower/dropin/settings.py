@@ -12,7 +12,8 @@ from typing import Any
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
 from fedsim.client import LocalSGD
-from fedsim.client.sgd import MAX_STEPS, has_default_rate
+from fedsim.client.settings import MAX_STEPS
+from fedsim.client.sgd import has_default_rate
 from fedsim.communication.privacy import Privacy
 from fedsim.core.checks import (
     check_bool,

@@ -14,7 +14,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import ServerApp
 from typing_extensions import override
 
-from fedsim.client.sgd import MAX_STEPS
+from fedsim.client.settings import MAX_STEPS
 from fedsim.core.checks import check_int, check_number, check_optional_int
 from fedsim.core.errors import ConfigError, SimulationError, error_text
 from fedsim.federation import Federation, Reply, Task
