@@ -15,6 +15,7 @@ Departures  This is the paper's Algorithm 1, except that clients may make differ
             server's step by gamma = eta_g eta_l sum_i w_i K_i, here it is set by eta_g. Local momentum and a proximal
             term are rejected: they would become part of g, and be applied again in every later round.
             Weight decay is part of F_i, so g_i(x) includes weight_decay x. ``local.clip`` limits the whole direction.
+            FedCM's code does not multiply the weight decay by beta; to follow it, divide the decay by beta.
             Private parameters (``problem.private``) have no g, and follow g_i alone.
 
 With beta = 1 this is FedAvg. FedAvgM (arXiv 1909.06335) is another method, whose momentum is on the server.

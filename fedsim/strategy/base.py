@@ -288,7 +288,7 @@ class Strategy(Overridable, Recorded):
     @override
     def unused_settings(self) -> dict[str, str]:
         # Settings that have no effect, each with the reason. The command line rejects a run that changes one
-        # of them, and Python warns.
+        # of them, and Python warns. An override adds its own entries to those of `super().unused_settings()`.
         found = {}
         if not self.redefines(Strategy, "on_exchange"):
             found["compression.consensus"] = "without gossip steps"

@@ -247,7 +247,10 @@ class Peers(Strategy):
         self.exchange(fed, models, mixing_matrix)
 
     def exchange(self, fed: Federation, models: Any, mixing_matrix: Tensor) -> None:
-        """Start a gossip step with a mixing matrix ``[clients, clients]``."""
+        """Start a gossip step with a mixing matrix ``[clients, clients]``.
+
+        Unlike ``fed.exchange``, this follows the settings ``keep_variance`` and ``mix_online_only``.
+        """
         in_place = _avoids_copies(self, fed) and models is not self.models  # evaluations read these during the round
         if self.mix_online_only:
             models = self._with_online_peers(fed, models)
