@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fedsim.client import LocalSGD
 from fedsim.core.errors import ConfigError
-from fedsim.core.vectors import Layout
+from fedsim.problems.architecture_table import Architecture, ArchitectureTable
 from fedsim.problems.base import Problem, details_of
 
 if TYPE_CHECKING:
@@ -30,51 +30,23 @@ PREFIX = "architecture"
 _Problem = TypeVar("_Problem", bound=Problem)
 
 
-@dataclass(frozen=True, eq=False)
-class Architecture:
-    """One of several models. For its tasks, it has the attributes of a narrow model without hidden layers to choose.
-
-    Attributes:
-        attributes: the attributes that depend on the model, in a problem that has this model alone.
-        shared: the places of its shared numbers in the server's vector.
-        whole: the places of all its numbers in the vector that also has the private ones.
-        work: the FLOPs of a step as a share of the largest architecture's.
-    """
-
-    attributes: Mapping[str, Any]
-    shared: Tensor
-    whole: Tensor
-    work: float = 1.0
-    widths = counts = ()
-
-    @property
-    def layout(self) -> Layout:
-        """The tensors that its clients receive and send."""
-        layout: Layout = self.attributes["layout"]
-        return layout
-
-    def positions(self, units: Sequence[Tensor]) -> Tensor:
-        """Return :attr:`shared`."""
-        return self.shared
-
-
 def architectures_of(problem: Problem) -> tuple[Architecture, ...]:
     """Return the architectures of a prepared problem; none if it has a single model."""
-    return getattr(problem, "_architectures", None) or ()
+    return details_of(problem).architectures().architectures
 
 
 def architecture_of(problem: Problem) -> NDArray[np.int64]:
     """Return the number of each client's architecture, ``[clients]``; zeros with a single model."""
-    assigned = getattr(problem, "_architecture_of", None)
-    return np.zeros(problem.clients, dtype=np.int64) if assigned is None else assigned
+    assigned = details_of(problem).architectures().of_clients
+    if assigned is None:
+        return np.zeros(problem.clients, dtype=np.int64)
+    return assigned
 
 
-def assign(problem: Any, of_clients: NDArray[np.int64], work: Sequence[float]) -> None:
+def assign(problem: Problem, of_clients: NDArray[np.int64], work: Sequence[float]) -> None:
     """Give a prepared problem the architecture of each client, and the ``work`` of each architecture."""
-    problem._architectures = tuple(
-        replace(each, work=share) for each, share in zip(architectures_of(problem), work, strict=True)
-    )
-    problem._architecture_of = of_clients
+    with_work = tuple(replace(each, work=share) for each, share in zip(architectures_of(problem), work, strict=True))
+    details_of(problem).set_architectures(ArchitectureTable(with_work, of_clients))
     of_clients.flags.writeable = False
 
 
@@ -83,13 +55,14 @@ def with_architecture(problem: _Problem, number: int | None) -> _Problem:
 
     The copy shares the data, and the module with all other such copies.
     """
-    if number is None or not (architectures := architectures_of(problem)):
+    if number is None:
         return problem
-    other: Any = copy.copy(problem)
-    vars(other).update(architectures[number].attributes, _architectures=None, _architecture_of=None)
-    other._assistance = replace(other._assistance, workers=None, on_gpu=[])  # these have the module of the problem
-    own: _Problem = other
-    return own
+    architectures = architectures_of(problem)
+    if not architectures:
+        return problem
+    other = copy.copy(problem)
+    details_of(other).keep_only(architectures[number])
+    return other
 
 
 def trains_part(rule: LocalSGD) -> bool:

@@ -21,6 +21,7 @@ from fedsim.core.state_dicts import is_stored_by_name, same_entry
 from fedsim.core.state_files import read_state
 from fedsim.core.user_code.introspection import Overridable
 from fedsim.core.vectors import Layout
+from fedsim.problems.architecture_table import Architecture, ArchitectureTable
 from fedsim.problems.own_data import default_data_sha256, reset_data_declarations
 from fedsim.problems.scoring.predictions import Predictions
 from fedsim.problems.sharing import UNTRAINED, Sharing, warn_of_untrained
@@ -405,6 +406,18 @@ class Details:
     def has_module(self) -> bool:
         """Return whether the problem trains a torch module, which a local rule may call with its own loss."""
         return False
+
+    def architectures(self) -> ArchitectureTable:
+        """Return the models of a problem whose clients train different ones; an empty table for a single model."""
+        return ArchitectureTable()
+
+    def set_architectures(self, table: ArchitectureTable) -> None:
+        """Replace the result of :meth:`architectures`. Only a problem that has several needs this."""
+        raise NotImplementedError
+
+    def keep_only(self, architecture: Architecture) -> None:
+        """Make one of the :meth:`architectures` the only model of the problem, which must be a copy."""
+        raise NotImplementedError
 
     def batch_statistics(self) -> BatchStatistics | None:
         """Return one of the module's running statistics, or a layer that normalises by those of the batch."""

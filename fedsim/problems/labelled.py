@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,13 +36,46 @@ from fedsim.data.splitting.holding_out import Ties
 from fedsim.data.summary import WARNING, counted
 from fedsim.data.tables.settings import RANGES
 from fedsim.problems.base import Problem
-from fedsim.problems.examples.data_use import DataUse
 
 CLIENTS_AT_ONCE, EXAMPLES_AT_ONCE = 100, 10**6
 """Maximum numbers of clients and examples that are looked up together. With a partition that draws the examples on each
 use, this takes a tenth of the time of one look-up per client."""
 
 USERS_DATA = (TableFile, ImageFolder, NpzFile, Leaf, Femnist, Dataset)
+
+
+class DataUse(NamedTuple):
+    """What a prepared problem does to its data."""
+
+    lines: tuple[str, ...] = ()
+    is_notable: bool = False
+    """Whether it holds or leaves examples out, has decided whether to scale arrays, or has changed tensors."""
+    entry: Mapping[str, Any] | None = None
+    """The entry ``data_use`` of a manifest."""
+    held_out: tuple[str, ...] = ()
+    """The line about the examples that are held out, if there are any."""
+
+
+class DataFacts(NamedTuple):
+    """What a problem has found when it loaded its data; see :func:`data_facts`."""
+
+    sha256: str | None
+    """The hash of the data as the problem has prepared them; None before that."""
+    plain_sha256: str | None
+    """The hash of the data as a run without privacy loads them, by which runs are compared."""
+    examples_sha256: str | None
+    """The hash of a user's examples; None for fedsim's own data sets."""
+    labels_sha256: str | None
+    """The hashes of a user's training labels and test labels, with a space between them."""
+    use: DataUse
+    has_copies: bool
+    """Whether some examples are copies of each other."""
+    draws_test: bool
+    """Whether the test set was drawn or split off."""
+    has_stated_scaling: bool
+    """Whether the data have a ``scaling``, or a ``mean`` and ``std``, that is no default."""
+    sorts_names: bool
+    """False in a resumed run whose named clients have got random numbers, which it must keep."""
 
 
 class LabelledProblem(Problem):
@@ -70,22 +104,22 @@ class LabelledProblem(Problem):
     _given_encoding: Encoding | None = None
     _encoding: Encoding | None = None
     _label_names: tuple[Any, ...] | None = None
-    _sorts_names = True
-    """False in a resumed run whose named clients have got random numbers, which it must keep."""
     _natural_clients: NDArray[Any] | None = None
     _absent_clients: tuple[int, ...] | None = None
     _sites: Sites | None = None
     _tested: Tested | None = None
-    _has_groups = _has_copies = False
-    _has_stated_scaling = False
-    """Whether the data have a ``scaling``, or a ``mean`` and ``std``, that is no default."""
+    _has_groups = False
     _checks_data: bool | None = None
     _prints_findings = True
     _findings: Findings | None = None
+    # See the attributes of DataFacts.
+    _sorts_names = True
+    _has_copies = _draws_test = _has_stated_scaling = False
     _data_use = DataUse()
     _plain_sha256: str | None = None
     _examples_sha256: str | None = None
     _labels_sha256: str | None = None
+
     labels: NDArray[np.int64]
     outputs: int
     spread: Spread
@@ -161,7 +195,7 @@ class LabelledProblem(Problem):
 
     def _hashed(self) -> dict[str, Any]:
         """The attributes that :func:`~fedsim.content_sha256` takes with other values."""
-        added = "_sites", "_tested", "_findings", "_absent_clients", "_unhashed_remarks", "_data_use", "_given_split"
+        added = "_sites", "_tested", "_findings", "_absent_clients", "_unhashed_remarks", "_data_use"
         changed: dict[str, Any] = dict.fromkeys(added)
         if self._unhashed_remarks:
             for name in ("remarks", "_data_remarks", "data_summary"):
@@ -252,19 +286,6 @@ class LabelledProblem(Problem):
         """What splits and partitions divide the training examples by, such as their classes, ``[n]``; or None."""
         return target_kind(data.targets).strata(self.labels) if data.has_targets else None
 
-    def _tied_validation(
-        self, data: Dataset, share: float, randomness: Randomness
-    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the rows to distribute and those for validation, for data with groups or times."""
-        assert data.ties is not None
-        sites = None if data.train_ids is None else data.train_ids.numpy()
-        kept, held = data.ties.split(share, randomness("validation"), sites, self._strata(data))
-        if not len(held):
-            raise ConfigError(
-                f"problem.validation={share}: cannot hold training rows out: {data.ties.too_few}; set it to 0"
-            )
-        return kept, held
-
     def distribute(self, data: Dataset, rows: NDArray[np.int64], randomness: Randomness) -> Spread:
         """Distribute some rows of the training set over the clients, by the partition.
 
@@ -342,6 +363,34 @@ class LabelledProblem(Problem):
         if counts is not None:
             columns |= {f"class_{label}": each for label, each in enumerate(counts.T)}
         return columns
+
+
+def data_facts(problem: LabelledProblem) -> DataFacts:
+    """Return what a problem has found in its data. This is no method, so that a user's subclass can have any names."""
+    return DataFacts(
+        sha256=getattr(problem, "_data_sha256", None),
+        plain_sha256=problem._plain_sha256,
+        examples_sha256=problem._examples_sha256,
+        labels_sha256=problem._labels_sha256,
+        use=problem._data_use,
+        has_copies=problem._has_copies,
+        draws_test=problem._draws_test,
+        has_stated_scaling=problem._has_stated_scaling,
+        sorts_names=problem._sorts_names,
+    )
+
+
+def set_sorts_names(problem: LabelledProblem, sorts_names: bool) -> None:
+    """Set :attr:`DataFacts.sorts_names` for the next preparation."""
+    problem._sorts_names = sorts_names
+
+
+def opening_lines(problem: Problem) -> tuple[str, ...]:
+    """Return what a run prints about its data. Of built-in data, this is only what is held out."""
+    summary: tuple[str, ...] = getattr(problem, "data_summary", ())
+    if summary or not isinstance(problem, LabelledProblem):
+        return summary
+    return problem._data_use.held_out
 
 
 def _label_table(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
 
 from fedsim.core.randomness import needs_seeding
 from fedsim.problems.evaluating.evaluator import ForwardCost, has_only_known_layers
@@ -42,6 +41,20 @@ class ThreadUse:
         return self.cost.trained_multiplications if is_kept else self.cost.multiplications
 
 
+def doubt_about(*objects: object) -> str:
+    """Return :attr:`ThreadUse.doubt` for the first object with a user's code; empty if there is none."""
+    for each in objects:
+        if needs_seeding(each):
+            return f"{type(each).__name__} is a class of your own"
+    return ""
+
+
+def with_manual_layers(use: ThreadUse, gradients: Gradients) -> ThreadUse:
+    """Return what a problem needs if its steps need no autograd, given whether its module draws random numbers."""
+    calls_module = gradients.flat.layout.statistics > 0  # for a batch of one
+    return replace(use, draws=bool(use.doubt) or (calls_module and use.draws))
+
+
 def with_autograd(use: ThreadUse, gradients: Gradients) -> ThreadUse:
     """Return what a problem needs if its steps call the module and the loss, given what it needs otherwise."""
     module, loss, features = gradients.flat.module, gradients.flat.loss.function, gradients.features
@@ -50,8 +63,3 @@ def with_autograd(use: ThreadUse, gradients: Gradients) -> ThreadUse:
     draws = use.draws or bool(doubt) or needs_seeding(loss) or not has_only_known_layers(module)
     size = constant_bytes(module) + (0 if features is None else features.client_bytes)
     return replace(use, doubt=doubt, draws=draws, constant_bytes=size, features=features)
-
-
-def thread_use_of(problem: Any) -> ThreadUse:
-    """Return whether copies of any problem can train at the same time."""
-    return problem._thread_use() or ThreadUse(obstacle=f"{type(problem).__name__} has no torch module")

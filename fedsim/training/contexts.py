@@ -26,8 +26,8 @@ from fedsim.core.tensors.step_losses import StepLosses, collecting
 from fedsim.core.vectors import aligned_stack, is_aligned
 from fedsim.optimizers import LayerInputs
 from fedsim.problems import Problem
-from fedsim.problems.examples.training_set import device_examples
 from fedsim.problems.uses.client_loss import TaskLoss
+from fedsim.problems.uses.trainer_copies import device_examples
 from fedsim.training.batches import Batch, Block, Integers, StackBatches
 from fedsim.training.counting import CountingContext
 from fedsim.training.engines import ClosedForm

@@ -42,9 +42,9 @@ from fedsim.core.vectors import Layout, same_values
 from fedsim.optimizers import TorchOptimizer
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
-from fedsim.problems.checks.copy_checks import fault_of_copies, trial_of
 from fedsim.problems.gradients.copy_trial import difference
-from fedsim.problems.thread_use import thread_use_of
+from fedsim.problems.uses.copy_faults import fault_of_copies, trial_of
+from fedsim.problems.uses.trainer_copies import thread_use_of
 from fedsim.training.by_job import TrainerByJob
 from fedsim.training.interfaces import Trainer
 from fedsim.training.native import NativeEngine

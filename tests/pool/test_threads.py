@@ -274,7 +274,7 @@ def test_workers_evaluate_with_the_same_bits(model: Any, shares: int, monkeypatc
     from fedsim.pool.ray import RayPool
 
     monkeypatch.setattr("fedsim.pool.ray_evaluation.SHORT_EVALUATION_SECONDS", 0.0)
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 500)  # as in the workers
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 500)  # as in the workers
     counts = []
 
     class Counting(RayPool):

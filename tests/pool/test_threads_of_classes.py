@@ -29,7 +29,7 @@ from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.tensors.thread_generator import can_have_own_generator, own_generator
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.torch_modules.side_effects import side_effect_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -343,8 +343,8 @@ def test_models_of_hugging_face_use_threads(kind: str, helped: set[str], monkeyp
     assert helped == BOTH
     ((original, other),) = pairs  # one copy serves all rounds
     for one, copied in zip(
-        original._module_gradients.flat.module.parameters(),
-        other._module_gradients.flat.module.parameters(),
+        gradients_of(original).flat.module.parameters(),
+        gradients_of(other).flat.module.parameters(),
         strict=True,
     ):
         assert (one.data_ptr() == copied.data_ptr()) != one.requires_grad

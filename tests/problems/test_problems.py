@@ -208,7 +208,7 @@ def test_evaluate_is_exact() -> None:
 
 
 def test_example_losses_are_those_that_the_gradient_reduces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 7)
     problem, squares = prepared(), quadratic()
     x = problem.initial()
     images, labels = problem.examples(2)
@@ -228,7 +228,7 @@ def test_example_losses_are_those_that_the_gradient_reduces(monkeypatch: pytest.
 def test_evaluate_joins_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     problem = prepared()
     whole = problem.evaluate(problem.initial())
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 7)
     assert problem.evaluate(problem.initial()) == pytest.approx(whole, rel=1e-6)
 
 

@@ -9,7 +9,7 @@ import pytest
 from scipy import stats
 
 from fedsim.data.splitting.folds import deal
-from fedsim.problems.examples.row_groups import jackknife_parts
+from fedsim.problems.evaluating.row_groups import jackknife_parts
 from fedsim.report.computed.site_statistics import (
     Difference,
     Gain,

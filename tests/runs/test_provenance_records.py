@@ -393,9 +393,10 @@ def test_the_traits_of_a_model_and_of_local_rules():
 
     rules = [[rule(2), rule(2)], [rule(1), rule(2)], [rule(1, extra=1)], [rule(None)]]
     assert list(map(traits._gradients_per_step, rules)) == [2, None, None, None]
-    data = {"_examples_sha256": "e", "_labels_sha256": "a b", "_data_use": SimpleNamespace(entry={"x": 1})}
+    data = {"examples_sha256": "e", "labels_sha256": "a b", "use": SimpleNamespace(entry={"x": 1})}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(traits, "split_entries", lambda each: {"split": each._examples_sha256})
+        patch.setattr(traits, "split_entries", lambda each: {"split": each.examples_sha256})
+        patch.setattr(traits, "data_facts", lambda each: each)
         found = traits._data_traits(SimpleNamespace(**data))
     assert found == {"split": "e", "data_use": {"x": 1}, "examples_sha256": "e", "labels_sha256": ["a", "b"]}
 
@@ -531,7 +532,8 @@ OTHER_EXAMPLES = f"its clients had other examples; {NEW_FILE}, and set problem.c
 def test_why_an_initial_model_may_have_seen_the_test_rows(now, before, surroundings, reason, monkeypatch):
     monkeypatch.setattr(initial_tests, "is_evaluated_at_sites", lambda run: run.at_sites)
     given = {"draws": True, "at_sites": False, "clock": "virtual"} | surroundings
-    problem = SimpleNamespace(client_table=lambda: {"natural_client": ["a", "b"]})
+    problem = fedsim.Classification()
+    problem.client_table = lambda: {"natural_client": ["a", "b"]}
     if given["draws"]:
         problem._draws_test = True
     sim = SimpleNamespace(

@@ -22,7 +22,7 @@ def all_threads_work(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     monkeypatch.setattr("fedsim.training.threads.LAYER_MULTIPLICATIONS", 1)
     monkeypatch.setattr("fedsim.problems.evaluating.evaluator.THREAD_MULTIPLICATIONS", 1)
     monkeypatch.setattr("fedsim.problems.evaluating.in_copies.THREAD_MULTIPLICATIONS", 1)
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 16)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 16)
     monkeypatch.setattr("fedsim.problems.evaluating.evaluation_batches.READ_AT_ONCE", 3)
     names, plain = set(), Threads.map
 

@@ -25,6 +25,7 @@ from fedsim.optimizers import AdamW
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
 from fedsim.pool.transport import pack_with_code, unpack_with_code
+from fedsim.problems.supervised import model_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput
 from fedsim.training.backend import _vmapped
@@ -163,10 +164,10 @@ def test_a_module_keeps_its_gradient_on_the_way_to_a_worker(name: str) -> None:
     seed, x, y = examples(name)
     problem = fedsim.Classification(Dataset(x, y, x, y, CLASSES), new_module(name, seed), Iid(), validation=0)
     problem.prepare(2, Randomness(0))
-    gradient = problem.gradient(problem._initial.clone(), 0, None, 0)
+    gradient = problem.gradient(model_of(problem).initial.clone(), 0, None, 0)
     problem.evaluate(problem.initial())
     sent = unpack_with_code(pack_with_code(problem))
-    assert torch.equal(sent.gradient(problem._initial.clone(), 0, None, 0), gradient)
+    assert torch.equal(sent.gradient(model_of(problem).initial.clone(), 0, None, 0), gradient)
 
 
 def test_a_gradient_at_the_downloaded_model_does_not_change_what_the_update_refers_to() -> None:

@@ -25,8 +25,7 @@ from fedsim.data.partitions import DisjointSpread
 from fedsim.data.preprocessing.encoding import SCALED_ROWS, Encoding
 from fedsim.flower.checks.site_checks import check_units, may_share, named_misfits, without_values
 from fedsim.problems.examples.client_split import HELD_OUT_PARTS, ClientSplit
-from fedsim.problems.examples.held_out import evaluated_sizes
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, examples_of, set_examples
 from fedsim.runs.preparation.example_files import read_examples
 
 
@@ -72,12 +71,12 @@ def hold_out(problem: Supervised, client: int, shares: Mapping[str, float], has_
     parts = np.select([draws < test, draws >= 1 - validation], HELD_OUT_PARTS, "training")
     if "training" not in parts:
         parts[:] = "training"
-    problem._split = split = NodeSplit(parts, np.arange(problem.clients) == client)
+    examples = replace(examples_of(problem), split=NodeSplit(parts, np.arange(problem.clients) == client))
     if has_test_part:
-        problem._given_tests = DisjointSpread(np.full(len(problem.test_y), client), problem.clients)
-    problem.samples = split.training
-    problem.client_parts = tuple(part for part in HELD_OUT_PARTS if evaluated_sizes(problem, part)[client])
-    problem._forget_client()
+        examples = replace(examples, given_tests=DisjointSpread(np.full(len(problem.test_y), client), problem.clients))
+    set_examples(problem, examples)
+    problem.samples = samples = examples.split.training
+    problem.client_parts = tuple(part for part in HELD_OUT_PARTS if examples.evaluated_sizes(part, samples)[client])
 
 
 def _draws(problem: Supervised, rows: Tensor, seed: int) -> NDArray[np.float64]:

@@ -28,8 +28,8 @@ from fedsim.flower.server.failures import FIRST_FAILURES
 from fedsim.flower.server.pulls import Pulls
 from fedsim.flower.server.remote_tasks import RemoteRun
 from fedsim.flower.server.site_best import SiteBest
-from fedsim.problems.scoring.metric_columns import metric_columns
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.uses.metric_columns import metric_columns
 from fedsim.runs.site_records import NO_SITE_EVALUATES, named_clients
 from fedsim.runs.storage.client_metrics import client_metrics_of
 from fedsim.simulation.evaluating.evaluation import Evaluation, Moment

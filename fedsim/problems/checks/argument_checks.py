@@ -11,6 +11,7 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.files import TableFile
 from fedsim.problems.models import Architectures, Mlp, Model
+from fedsim.problems.torch_modules.module_checks import check_compiler
 
 
 def default_targets(data: Any, allowed: tuple[str, ...]) -> str:
@@ -35,6 +36,13 @@ def check_model(model: Any) -> None:
     """Reject an object from which no module can be made."""
     if not (isinstance(model, (nn.Module, Model)) or callable(model)):
         raise ConfigError(f"model={model!r}: must be a torch module, a function that makes one, or have build()")
+
+
+def check_compile(channels_last: bool) -> None:
+    """Reject ``compile=true`` together with ``channels_last``, or without a compiler."""
+    if channels_last:
+        raise ConfigError("channels_last=true: does not work with compile=true; leave one of them out")
+    check_compiler()
 
 
 def check_private(private: str) -> str:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Protocol
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.user_code.introspection import is_fedsim
+from fedsim.problems.examples.held_out import HoldOutSettings
+from fedsim.problems.options import PreparationOptions
+from fedsim.problems.scoring.label_settings import LabelSettings
 
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")
 _OTHERS = (
@@ -14,42 +17,73 @@ _OTHERS = (
 _OF_PERSONAL_MODELS = ("private", "buffers")
 
 
-def constructor_settings(problem: Any) -> dict[str, Any]:
+class AssignableSettings(HoldOutSettings, LabelSettings, Protocol):
+    """The attributes of a problem that decide whether an assignment takes effect."""
+
+    buffers: str
+
+
+def constructor_settings(settings: AssignableSettings) -> dict[str, Any]:
     """Return the present values of the settings that the constructor applies."""
-    values = {name: vars(problem).get(name) for name in (*_OF_THE_LOSS, *_OTHERS, *_OF_PERSONAL_MODELS)}
-    values |= {name: each.copy() for name, each in values.items() if isinstance(each, (list, dict))}
-    return {name: None if each is False else each for name, each in values.items()}
+    values = {}
+    for name in (*_OF_THE_LOSS, *_OTHERS, *_OF_PERSONAL_MODELS):
+        value = vars(settings).get(name)
+        if isinstance(value, (list, dict)):  # it may be changed in place
+            value = value.copy()
+        elif value is False:  # the constructor sets no attribute for some settings that are off
+            value = None
+        values[name] = value
+    return values
 
 
-def check_assignments(problem: Any, has_own_loss: bool) -> None:
-    """Reject assignments without effect. With ``has_own_loss``, a subclass may read the settings of the loss."""
-    if not (used := problem._settings_at_construction):
+def check_assignments(
+    settings: AssignableSettings, options: PreparationOptions, has_own_loss: bool, sets_metrics: bool
+) -> None:
+    """Reject assignments without effect.
+
+    Args:
+        settings: the problem's present settings.
+        options: has those with which it was constructed.
+        has_own_loss: whether a subclass overrides a method that may read the settings of the loss.
+        sets_metrics: whether the preparation itself assigns ``metrics`` or ``targets``.
+    """
+    applied = options.settings_at_construction
+    if not applied:
         return
-    if names := {name for name, now in constructor_settings(problem).items() if _differs(now, used[name])}:
-        names -= _in_effect(problem, has_own_loss)
-    shares = {"test": problem.client_test, "validation": problem.client_validation}
-    unheld = {f"client_{part}" for part, share in shares.items() if share and part not in problem.client_parts}
-    if rejected := names | unheld:
-        name = min(rejected)
-        line = f"problem.{name}: was assigned, but only the constructor applies it; make a new problem with {name}=..."
-        if not is_fedsim(type(problem).__module__):
-            line += ", or rename an attribute of your own"
-        raise ConfigError(line)
+    rejected = {name for name, now in constructor_settings(settings).items() if _differs(now, applied[name])}
+    if rejected:
+        rejected -= _in_effect(settings, options, has_own_loss, sets_metrics)
+    for part, share in (("test", settings.client_test), ("validation", settings.client_validation)):
+        if share and part not in settings.client_parts:
+            rejected.add(f"client_{part}")
+    if not rejected:
+        return
+    name = min(rejected)
+    line = f"problem.{name}: was assigned, but only the constructor applies it; make a new problem with {name}=..."
+    if _is_users_class(settings):
+        line += ", or rename an attribute of your own"
+    raise ConfigError(line)
 
 
-def _in_effect(problem: Any, has_own_loss: bool) -> set[str]:
+def _in_effect(
+    settings: AssignableSettings, options: PreparationOptions, has_own_loss: bool, sets_metrics: bool
+) -> set[str]:
     """Return the settings that the preparation of this problem reads again, or has assigned itself."""
     names: set[str] = set()
-    if not is_fedsim(type(problem).__module__):  # a subclass may have these names for something else
+    if _is_users_class(settings):  # a subclass may have these names for something else
         names.update(_OTHERS)
-    elif problem._takes_items or not (problem.metrics or problem._metrics):
+    elif sets_metrics:
         names.update(("metrics", "targets"))
-    if has_own_loss or problem.loss in ("model", "discrete_hazard") or isinstance(problem.class_weights, str):
+    if has_own_loss or settings.loss in ("model", "discrete_hazard") or isinstance(settings.class_weights, str):
         names.update(_OF_THE_LOSS)
-    is_personal = problem.private != "none" or problem.buffers == "local"
-    if is_personal == problem._has_personal_models or (problem.client_test and not problem.validation):
+    is_personal = settings.private != "none" or settings.buffers == "local"
+    if is_personal == options.has_personal_models or (settings.client_test and not settings.validation):
         names.update(_OF_PERSONAL_MODELS)
     return names
+
+
+def _is_users_class(settings: AssignableSettings) -> bool:
+    return not is_fedsim(type(settings).__module__)
 
 
 def _differs(one: Any, other: Any) -> bool:

@@ -89,6 +89,12 @@ class FormChoice:
         self.remarks.append(f"{trial.setting}: gets {trial.described(form)}")
         return measure.in_form(form)
 
+    def recorded_in(self, encoding: Encoding | None) -> Encoding | None:
+        """Return an encoding with the chosen forms, from which the nodes of a deployment take them."""
+        if encoding is None or not self.chosen:
+            return encoding
+        return replace(encoding, inputs={**encoding.inputs, FORMS: self.chosen})
+
     def _form(self, column: str, trial: _FunctionTrial, given: GivenForm) -> GivenForm | None:
         if column in self._of_server:
             fields = self._of_server[column]
@@ -230,12 +236,3 @@ def _are_crossed(one: Tensor, other: Tensor) -> bool:
     if one.layout is not torch.strided or other.layout is not torch.strided:
         return False
     return one.data_ptr() == other.data_ptr() and (one.shape, one.stride()) != (other.shape, other.stride())
-
-
-def take_forms(problem: Any, forms: FormChoice) -> None:
-    """Record the forms of the user's functions: in the encoding for nodes, and in the remarks for ``run.log``."""
-    problem._doubts_about_forms = tuple(forms.doubts)
-    problem.remarks = (*problem.remarks, *forms.remarks)
-    problem._unhashed_remarks += tuple(forms.remarks)
-    if forms.chosen and problem._encoding is not None:
-        problem._encoding = replace(problem._encoding, inputs={**problem._encoding.inputs, FORMS: forms.chosen})

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.data.dataset import Dataset
-from fedsim.data.files import Leaf, NpzFile
 from fedsim.data.image_source import ImageSource
 from fedsim.data.preprocessing.encoding import SCALED_ROWS, Encoding
+from fedsim.data.sites import Sites
 from fedsim.data.summary import listed
-from fedsim.problems.examples.held_out import client_shares
-from fedsim.problems.models import Architectures, Logistic, Mlp
+from fedsim.problems.examples.client_examples import UNSET, ClientExamples
+from fedsim.problems.examples.held_out import HoldOutSettings, client_shares
+from fedsim.problems.labelled import DataUse
+from fedsim.problems.options import PreparationOptions
+from fedsim.problems.origins import are_users_arrays, is_users_model
 
 _SCALED = {"images": "each channel", "bytes": "each channel", "features": "each feature", "all": "all values"}
 
@@ -38,45 +40,49 @@ class _HeldOut(NamedTuple):
 HELD_OUT = "Some examples are held out from the clients' training data: "
 
 
-class DataUse(NamedTuple):
-    """What a prepared problem does to its data."""
+class DataSettings(HoldOutSettings, Protocol):
+    """The attributes of a supervised problem that say how its data were read."""
 
-    lines: tuple[str, ...] = ()
-    is_notable: bool = False
-    """Whether it holds or leaves examples out, has decided whether to scale arrays, or has changed tensors."""
-    entry: Mapping[str, Any] | None = None
-    """The entry ``data_use`` of a manifest."""
-    held_out: tuple[str, ...] = ()
-    """The line about the examples that are held out, if there are any."""
+    model: Any
+
+    @property
+    def encoding(self) -> Encoding | None:
+        """How raw examples became inputs. A pretrained model may have replaced the scaling of the data."""
+
+    @property
+    def given_encoding(self) -> Encoding | None:
+        """The encoding of another run that the data have got; None if one was fitted."""
+
+    @property
+    def sites(self) -> Sites | None:
+        """The natural client of each example; None if the data name none."""
 
 
-def opening_lines(problem: Any) -> tuple[str, ...]:
-    """Return what a run prints about its data. Of built-in data, this is only what is held out."""
-    use = getattr(problem, "_data_use", None)
-    return getattr(problem, "data_summary", ()) or (use.held_out if isinstance(use, DataUse) else ())
-
-
-def data_use(problem: Any, data: Dataset) -> DataUse:
-    """Describe a prepared supervised problem, given its data as they were read."""
-    encoding = problem.encoding  # a pretrained model may have replaced the scaling
-    if encoding is None or "_split" not in vars(problem):  # a subclass has prepared its examples itself
+def data_use(
+    settings: DataSettings, options: PreparationOptions, examples: ClientExamples, data: Dataset, doubts: Sequence[str]
+) -> DataUse:
+    """Describe a prepared supervised problem, given its data as they were read, and doubts about its functions."""
+    encoding = settings.encoding
+    if encoding is None or examples.split is UNSET:  # a subclass has prepared its examples itself
         return DataUse()
-    is_scaled = encoding.scaling != "none" and (encoding.scaling != "bytes" or problem.train_x.is_floating_point())
-    is_fitted = _has_fitted_scaling(problem, encoding, data)
+
+    is_scaled = encoding.scaling != "none" and (encoding.scaling != "bytes" or examples.train_x.is_floating_point())
     if is_scaled:
+        is_fitted = _has_fitted_scaling(settings, encoding, data)
         is_default = is_fitted and (encoding.scaling in ("images", "bytes") or SCALED_ROWS in encoding.inputs)
+        scaling = _scaling(encoding, is_fitted, _how_not_to_scale(settings.data, data.is_lazy))
     else:
-        is_default = not data.scaling_is_chosen
-    held_out = _held_out(problem)
+        is_default, scaling = not data.scaling_is_chosen, "not scaled"
+
+    held_out = _held_out(settings, options, examples)
     parts = [f"{each.size:,} {_PURPOSES[key]} (problem.{each.setting}={each.share})" for key, each in held_out.items()]
-    remedy = _how_not_to_scale(problem.data, data.is_lazy)
-    surprises = [*_changed_axes(problem, data), *problem._doubts_about_forms]
+    surprises = [*_changed_axes(settings, data), *doubts]
     lines = [
-        f"inputs: {_scaling(encoding, is_fitted, remedy) if is_scaled else 'not scaled'}",
+        f"inputs: {scaling}",
         *_lines_about_targets(encoding),
         *surprises,
         f"training examples held out: {', '.join(parts) or 'none'}",
-        *_lines_about_tests(problem, data, held_out),
+        *_lines_about_tests(examples, settings.sites, data, held_out),
     ]
     entry = {
         "shape": list(encoding.shape),
@@ -86,46 +92,39 @@ def data_use(problem: Any, data: Dataset) -> DataUse:
     }
     has_decided = is_default and (is_scaled or len(encoding.shape) == 3)  # the shape of images
     is_notable = has_decided or bool(held_out) or data.test_is_split_off or bool(data.notes or surprises)
-    sentence = f"{HELD_OUT}{', '.join(parts)}."
-    return DataUse(tuple(f"  {each}" for each in lines), is_notable, entry, (sentence,) if held_out else ())
+    use = DataUse(tuple(f"  {each}" for each in lines), is_notable, entry)
+    if not held_out:
+        return use
+    return use._replace(held_out=(f"{HELD_OUT}{', '.join(parts)}.",))
 
 
-def _has_fitted_scaling(problem: Any, encoding: Encoding, data: Dataset) -> bool:
-    is_own = problem.given_encoding is None and encoding.moments == data.encoding.moments
+def _has_fitted_scaling(settings: DataSettings, encoding: Encoding, data: Dataset) -> bool:
+    is_own = settings.given_encoding is None and encoding.moments == data.encoding.moments
     return is_own and ("scaling" in data.pooled_statistics or encoding.scaling == "bytes")
 
 
-def has_own_model(problem: Any) -> bool:
-    """Return whether a supervised problem has a model that is not one of fedsim."""
-    models = problem.model.models if isinstance(problem.model, Architectures) else [problem.model]
-    return not all(is_fedsim(type(each).__module__) for each in models)
-
-
-def has_model_of_rows(problem: Any) -> bool:
-    """Return whether a supervised problem gives the user's data to fedsim's ``Mlp`` or ``Logistic`` only."""
-    models = problem.model.models if isinstance(problem.model, Architectures) else [problem.model]
-    return _has_users_arrays(problem) and all(type(each) in (Mlp, Logistic) for each in models)
-
-
-def conversions(problem: Any, data: Dataset) -> list[str]:
+def conversions(settings: DataSettings, data: Dataset) -> list[str]:
     """Say how the user's arrays were changed because they were taken for images, and how to avoid that."""
-    lines = _changed_axes(problem, data)
-    if _has_users_arrays(problem) and has_own_model(problem) and data.moments and not data.is_lazy:
+    lines = _changed_axes(settings, data)
+    if _has_users_arrays_and_model(settings) and data.moments and not data.is_lazy:
         lines.append('inputs: standardised as images; scaling="none" leaves them unchanged')
     if data.encoding.scaling == "features" and not data.scaling_is_chosen:
-        lines.append(f"inputs: each feature standardised; {_how_not_to_scale(problem.data, data.is_lazy)}")
+        lines.append(f"inputs: each feature standardised; {_how_not_to_scale(settings.data, data.is_lazy)}")
     return lines
 
 
-def _has_users_arrays(problem: Any) -> bool:
-    return isinstance(problem.data, (Dataset, NpzFile, Leaf)) or not is_fedsim(type(problem.data).__module__)
+def _has_users_arrays_and_model(settings: DataSettings) -> bool:
+    return are_users_arrays(settings.data) and is_users_model(settings.model)
 
 
-def _changed_axes(problem: Any, data: Dataset) -> list[str]:
-    if data.as_given is None or not (_has_users_arrays(problem) and has_own_model(problem)):
+def _changed_axes(settings: DataSettings, data: Dataset) -> list[str]:
+    if data.as_given is None or not _has_users_arrays_and_model(settings):
         return []
-    change = data.as_given.changed_axis(problem.encoding.shape)
-    return [f"inputs: {change}"] if change else []
+    assert settings.encoding is not None
+    change = data.as_given.changed_axis(settings.encoding.shape)
+    if not change:
+        return []
+    return [f"inputs: {change}"]
 
 
 def _lines_about_targets(encoding: Encoding) -> list[str]:
@@ -136,32 +135,34 @@ def _lines_about_targets(encoding: Encoding) -> list[str]:
     return []
 
 
-def _lines_about_tests(problem: Any, data: Dataset, held_out: Mapping[str, _HeldOut]) -> list[str]:
+def _lines_about_tests(
+    examples: ClientExamples, sites: Sites | None, data: Dataset, held_out: Mapping[str, _HeldOut]
+) -> list[str]:
     lines = []
     if data.test_is_split_off:
         lines.append("test examples: a fifth of the data, because no test set was given")
-    if problem._given_tests is not None:
-        untested = np.flatnonzero(problem._given_tests.sizes == 0).tolist()
+    if examples.given_tests is not None:
+        untested = np.flatnonzero(examples.given_tests.sizes == 0).tolist()
         line = "clients are tested on their own test examples"
         if untested:
             line += f"; {listed(untested)} without any"
         lines.append(line)
-    elif "client_test" in held_out and problem.sites is not None and problem.sites.clients_of_test() is not None:
+    elif "client_test" in held_out and sites is not None and sites.clients_of_test() is not None:
         lines.append("with problem.client_test=0, clients would be tested on their own test examples")
     return lines
 
 
-def _held_out(problem: Any) -> dict[str, _HeldOut]:
+def _held_out(settings: HoldOutSettings, options: PreparationOptions, examples: ClientExamples) -> dict[str, _HeldOut]:
     """Return the examples for each key of ``_PURPOSES`` that has any."""
-    held, shares = problem._split.held_out, client_shares(problem)
-    of_clients = "client_validation" if problem.client_validation else "validation"
+    held, shares = examples.split.held_out, client_shares(settings, options)
+    of_clients = "client_validation" if settings.client_validation else "validation"
     parts = {
-        "validation": _HeldOut(len(problem.val_rows), "validation", problem.validation),
+        "validation": _HeldOut(len(examples.val_rows), "validation", settings.validation),
         "client_validation": _HeldOut(int(held["validation"].sum()), of_clients, shares["validation"]),
         "client_test": _HeldOut(int(held["test"].sum()), "client_test", shares["test"]),
     }
-    if problem._server_rows is not None and isinstance(problem._server_source, float):
-        parts["server_examples"] = _HeldOut(len(problem._server_rows), "server_examples", problem._server_source)
+    if examples.server_rows is not None and isinstance(options.server_source, float):
+        parts["server_examples"] = _HeldOut(len(examples.server_rows), "server_examples", options.server_source)
     return {key: each for key, each in parts.items() if each.size}
 
 

@@ -16,8 +16,7 @@ from fedsim.core.user_code.introspection import attributes_of, is_users
 from fedsim.data.batching.batches import Inputs, plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
-from fedsim.problems.examples.training_set import examples_of
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import Supervised, examples_of
 
 MEASURED = 1024
 """The largest number of examples whose lengths are read, of all data and of each client."""
@@ -51,7 +50,7 @@ def source(problem: Supervised, client: int | None = None) -> tuple[ExampleSet, 
     if problem.redefines(Supervised, "examples"):
         examples = example_set(*problem.examples(int(problem.samples.argmax()) if client is None else client))
     else:
-        examples = examples_of(problem)
+        examples = examples_of(problem).training
         if client is not None:
             return examples, problem.training_rows(np.array([client]))
     return examples, torch.arange(len(examples))

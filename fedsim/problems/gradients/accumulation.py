@@ -4,12 +4,39 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fedsim.core.tensors import step_losses
+from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.scoring.measures import Measure, label_counts
+
+PART_KEY = 0x85EBCA6B
+"""Changes the seed of a step, so that the parts of a batch draw different numbers."""
+
+ReadBatch = Callable[[Tensor | None, int], tuple[Any, Tensor]]
+"""Returns the inputs and targets at some positions among a client's examples, given a seed."""
+
+BatchGradient = Callable[[Tensor | None, int, Any, Tensor], Tensor]
+"""Returns a gradient, given the arguments of :data:`ReadBatch` followed by its results."""
+
+
+def in_parts(
+    x: Tensor, flat: FlatModule, parts: Sequence[Tensor], seed: int, read: ReadBatch, gradient: BatchGradient
+) -> Tensor:
+    """Return the gradient at ``x [d]`` of a batch whose positions are divided into ``parts``."""
+    weighted = []
+    for number, positions in enumerate(parts):
+        own_seed = seed ^ (number * PART_KEY)
+        inputs, targets = read(positions, own_seed)
+        weight = 0.0
+        if len(targets):
+            weight = weight_in_mean(flat.loss, targets, flat.call.shift)
+        weighted.append((weight, partial(gradient, positions, own_seed, inputs, targets)))
+    return accumulated(x, weighted)
 
 
 def weight_in_mean(loss: Measure, targets: Tensor, shift: bool) -> float:

@@ -1,43 +1,65 @@
-"""Finds the interface of a prepared problem."""
+"""Finds the interface of a prepared problem: what is needed to predict with its trained module."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
+from fedsim.problems.evaluating.measuring import Evaluator
+from fedsim.problems.examples.client_examples import ClientExamples
+from fedsim.problems.preparing.model_settings import ModelSettings
 from fedsim.problems.pretrained.huggingface_inputs import input_kind
 from fedsim.problems.scoring.model_interface import ModelInterface
 
 
-def interface_of(problem: Any, data: Dataset, outputs: int, batch: int, is_personal: bool) -> ModelInterface:
-    """Return the interface of a supervised problem that has built its module, given the data as they were read."""
-    train: Any = data.train_x
-    lazy = train if isinstance(train, Examples) else None
-    kind = input_kind(data) if hasattr(problem.model, "tokenized") else ""
-    first = lazy.first_batch()[0] if lazy is not None and kind == "texts" else None
-    commit = getattr(problem.model, "commit", None) if kind else None
-    rules = getattr(problem.model, "rules", None) if kind else None
-    return ModelInterface(
+def interface_of(
+    settings: ModelSettings,
+    examples: ClientExamples,
+    evaluator: Evaluator,
+    data: Dataset,
+    outputs: int,
+    is_personal: bool,
+) -> ModelInterface:
+    """Return the interface of a problem that has built its module, given the ``data`` as they were read."""
+    call, predictions = evaluator.gradients.flat.call, evaluator.predictions
+    lazy = data.train_x if isinstance(data.train_x, Examples) else None
+    interface = ModelInterface(
         outputs=outputs,
-        batch=batch,
-        takes_integers=lazy is None and not problem.train_x.is_floating_point(),
-        keyword=problem.call.keyword,
-        unused=problem.call.unused,
-        labels=problem.call.labels,
-        output=problem.call.output,
-        single_output=problem.to_predictions.single_output,
-        classes_first=problem.to_predictions.classes_first,
-        has_user_loss=callable(problem.loss),
+        batch=min(evaluator.at_once, evaluator.limit.examples),
+        takes_integers=lazy is None and not examples.train_x.is_floating_point(),
+        keyword=call.keyword,
+        unused=call.unused,
+        labels=call.labels,
+        output=call.output,
+        single_output=predictions.single_output,
+        classes_first=predictions.classes_first,
+        has_user_loss=callable(settings.loss),
         is_personal=is_personal,
         is_lazy=lazy is not None,
         has_collate=lazy is not None and lazy.collate is not None,
         features=None if lazy is None else lazy.features,
-        pretrained_on=kind,
-        texts=0 if first is None else len(first.args) + len(first.kwargs),
-        hub_name=problem.model.name if commit else "",
-        hub_commit=commit or "",
-        image_size=getattr(problem.model, "image_size", ()) if kind == "images" else (),
-        task=getattr(problem.model, "task", "") if kind else "",
-        **(rules._asdict() if rules else {}),
     )
+    if not hasattr(settings.model, "tokenized"):
+        return interface
+    return _with_pretrained(interface, settings.model, input_kind(data), lazy)
+
+
+def _with_pretrained(interface: ModelInterface, model: Any, kind: str, lazy: Examples | None) -> ModelInterface:
+    """Return the interface with what a pretrained model needs for inputs of this ``kind``, which may be empty."""
+    if not kind:
+        return interface
+    fields: dict[str, Any] = {"pretrained_on": kind, "task": getattr(model, "task", "")}
+    if kind == "texts" and lazy is not None:
+        inputs = lazy.first_batch()[0]
+        fields["texts"] = len(inputs.args) + len(inputs.kwargs)
+    if kind == "images":
+        fields["image_size"] = getattr(model, "image_size", ())
+    commit = getattr(model, "commit", None)
+    if commit:
+        fields |= {"hub_name": model.name, "hub_commit": commit}
+    rules = getattr(model, "rules", None)
+    if rules:
+        fields |= rules._asdict()
+    return replace(interface, **fields)

@@ -1,76 +1,107 @@
-"""Prepares each model of a problem with several architectures, and joins them into one vector."""
+"""Joins the prepared models of a problem with several architectures into one vector."""
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from fedsim.core.errors import ConfigError
 from fedsim.core.vectors import Layout
-from fedsim.problems.architectures import Architecture
-from fedsim.problems.checks.copy_checks import check_copy
+from fedsim.problems.architecture_table import Architecture, ArchitectureTable, ModelAlone
+from fedsim.problems.examples.client_examples import ClientExamples
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
+from fedsim.problems.gradients.prepared_model import PreparedModel
+from fedsim.problems.scoring.label_settings import LabelSettings
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.torch_modules.calls import TrialError
 from fedsim.problems.torch_modules.modules import copy_module
 
 OF_THE_MODEL = (
-    "model", "layout", "sharing", "counters", "computed_by", "to_predictions", "draws_random_numbers", "loss", "_loss",
-    "_module_gradients", "_initial", "_limit", "_cost", "_interface",
+    "model", "layout", "sharing", "counters", "computed_by", "to_predictions", "draws_random_numbers", "loss",
 )  # fmt: skip
-"""The attributes of a prepared supervised problem that depend on its model."""
+"""The public attributes of a prepared supervised problem that depend on its model."""
 
 
-def prepare_architectures(problem: Any, prepare: Callable[[Any], None]) -> None:
-    """Prepare a problem with a list of models.
+class JoinedModels(NamedTuple):
+    """The architectures, and the state of a problem whose module is the list of all their modules."""
 
-    ``prepare`` gets a copy of the problem for each model, so that each is checked and trained as if it were alone.
-    """
-    first, models, remarks = problem, [], list[str]()
-    for number, model in enumerate(problem.model.models):
-        own = copy.copy(problem)
-        own.model = model
-        try:
-            prepare(own)
-            check_copy(own)
-            _check_alike(first := first if number else own, own)
-        except ConfigError as error:
-            kind = TrialError if isinstance(error, TrialError) else ConfigError
-            raise kind(f"model.models.{number}: {str(error).removeprefix('model: ')}") from error
-        models.append({name: getattr(own, name) for name in OF_THE_MODEL})
-        remarks += [f"architecture {number}: {each}" for each in own.remarks]
-    vars(problem).update(vars(first) | _joined(models), model=problem.model, remarks=tuple(remarks))
+    table: ArchitectureTable
+    whole: ModelAlone
+    """Its ``attributes`` are only those that differ from the first architecture's."""
 
 
-def _joined(models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the attributes of a problem with several architectures, given ``OF_THE_MODEL`` of each."""
-    gradients: list[Gradients] = [each["_module_gradients"] for each in models]
-    module = nn.ModuleList(copy_module(each.flat.module, share_frozen=True) for each in gradients)
-    buffers = _numbered([each.flat.changed_buffers for each in gradients])
-    flat = FlatModule(module, loss=gradients[0].flat.loss, changed_buffers=buffers)
-    private = _numbered([each["sharing"].private_names if each["sharing"] else () for each in models])
+@contextmanager
+def naming_architecture(number: int) -> Iterator[None]:
+    """A context whose ConfigErrors say which model of the list they concern."""
+    try:
+        yield
+    except ConfigError as error:
+        text = f"model.models.{number}: {str(error).removeprefix('model: ')}"
+        if isinstance(error, TrialError):  # the preparation handles this kind
+            raise TrialError(text) from error
+        raise ConfigError(text) from error
+
+
+def check_same_inputs(first: ClientExamples, other: ClientExamples) -> None:
+    """Reject a model that needs the examples in another dtype than the first model, as they are stored only once."""
+    if getattr(first.train_x, "dtype", None) != getattr(other.train_x, "dtype", None):
+        raise ConfigError(f"takes inputs of {other.train_x.dtype}, and the first model of {first.train_x.dtype}")
+
+
+def check_same_metrics(first: LabelSettings, other: LabelSettings) -> None:
+    """Reject a model that has other metrics than the first model."""
+    if first.measures().keys() != other.measures().keys():
+        raise ConfigError("has other metrics than the first model; let all models return their outputs")
+
+
+def join_models(models: Sequence[ModelAlone]) -> JoinedModels:
+    """Put the tensors of all models into one vector, in which the running statistics of all come last."""
+    first = models[0]
+    gradients = _joined_gradients([each.model.gradients for each in models])
+    flat = gradients.flat
     initial = flat.values.clone()
-    sharing = Sharing(flat.layout, initial, private) if private or flat.layout.statistics else None
-    layout = flat.layout if sharing is None else sharing.layout
-    from_data = any(each.initialised_from_data for each in gradients)
-    return {
-        "_architectures": tuple(
-            Architecture(each, _places(layout, number), _places(flat.layout, number))
-            for number, each in enumerate(models)
-        ),
-        "_module_gradients": Gradients(flat, gradients[0].loss, (), "of its architectures", False, from_data),
-        "_initial": initial,
-        "_cost": max((each["_cost"] for each in models), key=lambda cost: cost.multiplications),
+
+    sharings: list[Sharing | None] = [each.attributes["sharing"] for each in models]
+    private_names = _numbered([each.private_names if each else () for each in sharings])
+    sharing, layout = None, flat.layout
+    if private_names or flat.layout.statistics:
+        sharing = Sharing(flat.layout, initial, private_names)
+        layout = sharing.layout
+
+    architectures = tuple(
+        Architecture(each, shared=_places(layout, number), whole=_places(flat.layout, number))
+        for number, each in enumerate(models)
+    )
+    attributes = {
         "layout": layout,
         "sharing": sharing,
-        "counters": tuple(_numbered([each["counters"] for each in models])),
-        "draws_random_numbers": any(each["draws_random_numbers"] for each in models),
+        "counters": tuple(_numbered([each.attributes["counters"] for each in models])),
+        "draws_random_numbers": any(each.attributes["draws_random_numbers"] for each in models),
     }
+    largest_cost = max((each.evaluation.cost for each in models), key=lambda cost: cost.multiplications)
+    model = PreparedModel(gradients, initial, first.model.interface)
+    whole = ModelAlone(attributes, model, replace(first.evaluation, cost=largest_cost))
+    return JoinedModels(ArchitectureTable(architectures), whole)
+
+
+def _joined_gradients(of_models: Sequence[Gradients]) -> Gradients:
+    """Return the list of all modules, which is saved but never called."""
+    module = nn.ModuleList(copy_module(each.flat.module, share_frozen=True) for each in of_models)
+    buffers = _numbered([each.flat.changed_buffers for each in of_models])
+    return Gradients(
+        FlatModule(module, loss=of_models[0].flat.loss, changed_buffers=buffers),
+        of_models[0].loss,
+        shape=(),
+        obstacle="of its architectures",
+        returns_outputs=False,
+        initialised_from_data=any(each.initialised_from_data for each in of_models),
+    )
 
 
 def _numbered(names: Sequence[Sequence[str]]) -> list[str]:
@@ -83,11 +114,3 @@ def _places(layout: Layout, number: int) -> Tensor:
     parts = layout.split(torch.arange(layout.size)).items()
     own = (each.flatten() for name, each in parts if name.startswith(f"{number}."))
     return torch.cat([torch.empty(0, dtype=torch.int64), *own])
-
-
-def _check_alike(first: Any, other: Any) -> None:
-    """Reject a prepared problem whose model needs other examples or has other metrics than the first one's."""
-    if getattr(first.train_x, "dtype", None) != getattr(other.train_x, "dtype", None):
-        raise ConfigError(f"takes inputs of {other.train_x.dtype}, and the first model of {first.train_x.dtype}")
-    if first.measures().keys() != other.measures().keys():
-        raise ConfigError("has other metrics than the first model; let all models return their outputs")

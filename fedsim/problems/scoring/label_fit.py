@@ -20,6 +20,7 @@ from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.data.preprocessing.scaling import Moments
 from fedsim.data.summary import listed
 from fedsim.problems.scoring.entities import ENTITY_F1, entity_f1, entity_measure, marks_entities
+from fedsim.problems.scoring.label_settings import LabelSettings
 from fedsim.problems.scoring.losses import loss_of
 from fedsim.problems.scoring.measures import Measure, MeasureFunction, label_counts
 from fedsim.problems.scoring.metrics import OF_POSITIVE_CLASS, with_kind
@@ -62,31 +63,31 @@ class LabelFit:
     of_loss: tuple[int, ...] = ()
 
     @classmethod
-    def of_classes(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+    def of_classes(cls, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
         """Fit the classes for a supervised problem. A node with its own data takes what the server has fitted."""
         counts = np.bincount(data.train_y.numpy(), minlength=data.outputs)
-        is_used = any(each.function in OF_POSITIVE_CLASS for each in problem.measures().values())
+        is_used = any(each.function in OF_POSITIVE_CLASS for each in settings.measures().values())
         names = [str(each) for each in data.label_names or (of_server and of_server.label_names) or range(data.outputs)]
         positive = None
         if of_server is None:
-            positive = _positive(problem.positive, names, counts.tolist(), is_used)
+            positive = _positive(settings.positive, names, counts.tolist(), is_used)
         elif is_used:  # the rarer class at this node need not be that of the server
-            positive = _positive(problem.positive, names, None, is_used)
-        if problem.class_weights != BALANCED:
+            positive = _positive(settings.positive, names, None, is_used)
+        if settings.class_weights != BALANCED:
             return cls(positive)
         weights = _balanced(_fitted_labels(data).numpy(), data, of_server)
         return cls(positive, weights, statistics=_pooled(data, "class weights"))
 
     @classmethod
-    def of_tags(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+    def of_tags(cls, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
         """Find out whether the labels of positions mark entities, and balance them if the problem says so."""
         names = tuple(map(str, data.label_names or ()))
         tags = names if marks_entities(names) else ()
-        if not tags and not of_server and any(each.function is entity_f1 for each in problem.measures().values()):
+        if not tags and not of_server and any(each.function is entity_f1 for each in settings.measures().values()):
             found = listed(names) if names else "none with names"
             raise ConfigError(f"problem.metrics={ENTITY_F1}: needs tags such as B-PER, I-PER and O, not {found}")
         fit = cls(tags=tags, adds_entity_f1=bool(tags) and _has_tags(data))
-        if problem.class_weights != BALANCED:
+        if settings.class_weights != BALANCED:
             return fit
         return replace(fit, weights=_balanced(_tags(data), data, of_server), statistics=_pooled(data, "class weights"))
 
@@ -98,14 +99,14 @@ class LabelFit:
         return cls(moments=moments, statistics=_pooled(data, "target scaling") if is_new else ())
 
     @classmethod
-    def of_survival(cls, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+    def of_survival(cls, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
         """Fit the intervals of the discrete hazard. A node, and a model that was trained before, keep theirs."""
         if of_server is not None:
             return cls(intervals=of_server.intervals)
         if not data.train_y[:, 1].any():
             raise ConfigError(f"{data.name}: no training example has the event, so there is nothing to learn")
-        wanted, given = problem.intervals, problem.given_encoding and problem.given_encoding.intervals
-        if problem.loss != "discrete_hazard":
+        wanted, given = settings.intervals, settings.given_encoding and settings.given_encoding.intervals
+        if settings.loss != "discrete_hazard":
             return cls()
         if isinstance(wanted, list):
             return cls(intervals=tuple(wanted))

@@ -25,6 +25,7 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.data.dataset import Dataset
 from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.problems.scoring.label_fit import BALANCED, CANNOT_BALANCE, LabelFit, balanced_loss
+from fedsim.problems.scoring.label_settings import LabelSettings, scales_targets
 from fedsim.problems.scoring.losses import LOSSES, loss_of
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.scoring.metrics import METRICS, metrics_of
@@ -71,7 +72,7 @@ class OutputKind(Predictor):
         """The name of this loss in a configuration of transformers; None if it has none."""
 
     @abstractmethod
-    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+    def fit(self, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
         """Return what a supervised problem derives from its labels. A node takes what the server has fitted."""
 
     @abstractmethod
@@ -110,8 +111,8 @@ class ClassOutputs(ClassChoices, OutputKind):
     problem_type = "single_label_classification"
 
     @override
-    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        return LabelFit.of_classes(problem, data, of_server)
+    def fit(self, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        return LabelFit.of_classes(settings, data, of_server)
 
     @override
     def outputs(self, data: Dataset, loss: Any) -> int:
@@ -149,8 +150,8 @@ class PositionOutputs(ClassChoices, OutputKind):
     problem_type = None
 
     @override
-    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        return LabelFit.of_tags(problem, data, of_server)
+    def fit(self, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        return LabelFit.of_tags(settings, data, of_server)
 
     @override
     def outputs(self, data: Dataset, loss: Any) -> int:
@@ -198,7 +199,7 @@ class LabelOutputs(LabelChoices, _OnePerTarget):
     problem_type = "multi_label_classification"
 
     @override
-    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
+    def fit(self, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
         return LabelFit()
 
     @override
@@ -219,9 +220,9 @@ class NumberOutputs(NumberPredictor, _OnePerTarget):
     problem_type = "regression"
 
     @override
-    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        fit = LabelFit.of_numbers(problem._scales_targets(data), data, of_server or problem.given_encoding)
-        if fit.moments and problem.scale_targets is False:
+    def fit(self, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        fit = LabelFit.of_numbers(scales_targets(settings, data, of_server), data, of_server or settings.given_encoding)
+        if fit.moments and settings.scale_targets is False:
             warn_once("problem.scale_targets=false: has no effect, because the initial model has learnt scaled targets")
         return fit
 
@@ -243,8 +244,8 @@ class SurvivalOutputs(OutputKind):
     problem_type = None
 
     @override
-    def fit(self, problem: Any, data: Dataset, of_server: Encoding | None) -> LabelFit:
-        return LabelFit.of_survival(problem, data, of_server)
+    def fit(self, settings: LabelSettings, data: Dataset, of_server: Encoding | None) -> LabelFit:
+        return LabelFit.of_survival(settings, data, of_server)
 
     @override
     def outputs(self, data: Dataset, loss: Any) -> int:
@@ -295,43 +296,47 @@ def output_kind(targets: str) -> OutputKind:
 class PredictionsOfKind:
     """The default of a supervised problem's ``to_predictions``. It is not stored, so the problem keeps its hash."""
 
-    def __get__(self, problem: Any, _: Any = None) -> Predictions:
-        return Predictions(kind=None if problem is None else output_kind(problem.targets))
+    def __get__(self, settings: LabelSettings | None, _: Any = None) -> Predictions:
+        if settings is None:  # it is read from the class
+            return Predictions(kind=None)
+        return Predictions(kind=output_kind(settings.targets))
 
 
-def checked_measures(problem: Any) -> tuple[Measure, dict[str, Measure]]:
+def checked_measures(settings: LabelSettings) -> tuple[Measure, dict[str, Measure]]:
     """Check the settings of a supervised problem that concern its labels, and return its loss and its metrics."""
-    kind = output_kind(problem.targets)
-    if problem.positive is not None and "positive" not in kind.settings:
-        raise ConfigError(f"positive={problem.positive}: is for targets=classes, not {problem.targets}; leave it out")
-    if problem.scale_targets and "scale_targets" not in kind.settings:
-        raise ConfigError(f"scale_targets=true: is for problem=regression, not targets={problem.targets}; leave it out")
-    # The names of other kinds are found, too, so that the error says for which targets they are.
-    if not isinstance(problem.class_weights, str):
-        known = {**LOSSES, **SURVIVAL_LOSSES, **kind.losses}
-        loss = loss_of(problem.loss, problem.class_weights, problem.label_smoothing, known)
-    elif problem.class_weights != BALANCED:
+    kind = output_kind(settings.targets)
+    if settings.positive is not None and "positive" not in kind.settings:
+        raise ConfigError(f"positive={settings.positive}: is for targets=classes, not {settings.targets}; leave it out")
+    if settings.scale_targets and "scale_targets" not in kind.settings:
         raise ConfigError(
-            f"class_weights={problem.class_weights}: must be a list with a number for each class, or balanced"
+            f"scale_targets=true: is for problem=regression, not targets={settings.targets}; leave it out"
         )
-    elif "class_weights" in kind.settings and problem.loss in list(kind.losses) and not is_loss_of_kind(problem):
-        loss = balanced_loss(problem.loss, problem.label_smoothing, ())
+    # The names of other kinds are found, too, so that the error says for which targets they are.
+    if not isinstance(settings.class_weights, str):
+        known = {**LOSSES, **SURVIVAL_LOSSES, **kind.losses}
+        loss = loss_of(settings.loss, settings.class_weights, settings.label_smoothing, known)
+    elif settings.class_weights != BALANCED:
+        raise ConfigError(
+            f"class_weights={settings.class_weights}: must be a list with a number for each class, or balanced"
+        )
+    elif "class_weights" in kind.settings and settings.loss in list(kind.losses) and not is_loss_of_kind(settings):
+        loss = balanced_loss(settings.loss, settings.label_smoothing, ())
     else:
         raise ConfigError(CANNOT_BALANCE)
-    metrics = metrics_of(problem.metrics, {**METRICS, **kind.metrics})
+    metrics = metrics_of(settings.metrics, {**METRICS, **kind.metrics})
     for key, each in (("loss", loss), *(("metrics", each) for each in metrics.values())):
-        each.check(key, problem.targets)
-    if problem.intervals is not None and problem.loss != "discrete_hazard":
-        raise ConfigError(f"intervals={problem.intervals}: is for loss=discrete_hazard, not {loss.name}; leave it out")
-    if problem.micro_batch and loss is COX:
+        each.check(key, settings.targets)
+    if settings.intervals is not None and settings.loss != "discrete_hazard":
+        raise ConfigError(f"intervals={settings.intervals}: is for loss=discrete_hazard, not {loss.name}; leave it out")
+    if settings.micro_batch and loss is COX:
         raise ConfigError(
-            f"micro_batch={problem.micro_batch}: Cox's loss compares all examples of a batch, so it cannot be computed "
-            f"in parts; {INSTEAD_OF_COX}"
+            f"micro_batch={settings.micro_batch}: Cox's loss compares all examples of a batch, so it cannot be "
+            f"computed in parts; {INSTEAD_OF_COX}"
         )
     return loss, metrics
 
 
-def is_loss_of_kind(problem: Any) -> bool:
+def is_loss_of_kind(settings: LabelSettings) -> bool:
     """Return whether a problem's loss is one that its kind has added, perhaps under a name of ``LOSSES``."""
-    losses = output_kind(problem.targets).losses
-    return isinstance(problem.loss, str) and losses.get(problem.loss) not in (None, *LOSSES.values())
+    losses = output_kind(settings.targets).losses
+    return isinstance(settings.loss, str) and losses.get(settings.loss) not in (None, *LOSSES.values())

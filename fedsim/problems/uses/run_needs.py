@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from fedsim.data.preprocessing.encoding import Encoding
-from fedsim.problems.examples import held_out
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.options import GivenSplit
+from fedsim.problems.supervised import Supervised, choose_client_tests, evaluation_of, options_of, set_options
 
 
 class RunNeeds(NamedTuple):
@@ -35,21 +36,29 @@ def take_needs(problem: Supervised, needs: RunNeeds) -> None:
     Raises:
         ConfigError: if clients would have no examples on which their models are tested.
     """
-    problem._trains_below_adapters, keeps_all = needs.trains_below_adapters, needs.keeps_all_layers
-    if keeps_all != problem._keeps_all_layers and "validation" not in problem.client_parts and problem._derived_target:
-        problem.target_metric = None if keeps_all else problem._derived_target  # validation needs a global model
-    problem._keeps_all_layers = keeps_all
-    held_out.choose_client_tests(problem)
-    problem._trains_singly = needs.trains_singly
+    options, derived_target = options_of(problem), evaluation_of(problem).derived_target
+    is_changed = needs.keeps_all_layers != options.keeps_all_layers
+    if is_changed and derived_target and "validation" not in problem.client_parts:
+        if needs.keeps_all_layers:
+            problem.target_metric = None  # the server's validation needs a global model
+        else:
+            problem.target_metric = derived_target
+    set_options(problem, replace(options, **needs._asdict()))
+    choose_client_tests(problem)
+
+
+def keep_split(problem: Supervised, split: GivenSplit | None) -> None:
+    """Let the next preparation hold out the examples of another run; with None, those of its own seed."""
+    set_options(problem, replace(options_of(problem), given_split=split))
 
 
 def evaluate_at_clients(problem: object, wanted: bool) -> None:
     """Say whether the next run of a problem has ``client_eval_every``."""
     if isinstance(problem, Supervised):
-        problem._evaluates_clients = wanted
-        held_out.choose_client_tests(problem)
+        set_options(problem, replace(options_of(problem), evaluates_clients=wanted))
+        choose_client_tests(problem)
 
 
 def use_encoding_of_server(problem: Supervised, encoding: Encoding) -> None:
     """Let the problem of a node with its own data take what the server has fitted on the labels."""
-    problem._server_encoding = encoding
+    set_options(problem, replace(options_of(problem), server_encoding=encoding))

@@ -17,16 +17,16 @@ from fedsim.core.errors import ConfigError
 from fedsim.data.batching.batches import moved
 from fedsim.federation import Rows, ServerExamples
 from fedsim.problems.architectures import each_model
-from fedsim.problems.checks.copy_checks import fault_of_copies
 from fedsim.problems.evaluating.evaluator import has_only_known_layers
-from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
+from fedsim.problems.evaluating.example_sets import ExampleSet
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.loss_of_batches import LossOfBatches
-from fedsim.problems.supervised import Supervised, evaluator_of, gradients_of
+from fedsim.problems.supervised import Supervised, evaluator_of, examples_of, gradients_of, options_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import copy_with, has_gradient_hooks
+from fedsim.problems.uses.copy_faults import fault_of_copies
 
 Charge = Callable[[int, str, int], None]
 """Is called for each pass with the number of the architecture, ``forward`` or ``backward``, and the examples."""
@@ -192,10 +192,11 @@ def _holding(module: nn.Module, tensors: dict[str, Tensor]) -> nn.Module:
 
 def server_source(problem: object) -> float | str | None:
     """Return the share or the path that a problem got as ``server_examples``; None if it has none."""
-    return problem._server_source if isinstance(problem, Supervised) else None
+    if not isinstance(problem, Supervised):
+        return None
+    return options_of(problem).server_source
 
 
 def server_share(problem: Supervised) -> ExampleSet:
     """Return the training examples that a prepared problem has set aside for the server."""
-    assert problem._server_rows is not None
-    return example_set(problem.train_x, problem.train_y).subset(torch.from_numpy(problem._server_rows))
+    return examples_of(problem).of_server

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from fedsim.data.batching.augmentation import augmented_together
 from fedsim.problems.evaluating.example_sets import Pair
-from fedsim.problems.examples.training_set import examples_of
-from fedsim.problems.supervised import AUGMENT_KEY, Supervised
+from fedsim.problems.examples.client_examples import AUGMENT_KEY
+from fedsim.problems.supervised import Supervised, client_batch, examples_of
 
 
 class WantedBatch(NamedTuple):
@@ -28,7 +28,8 @@ class StepBatches:
     """Returns the inputs and targets that :meth:`Supervised.gradient` would use, for the clients of one stack."""
 
     def __init__(self, problem: Supervised) -> None:
-        self._problem, self._stored = problem, examples_of(problem)
+        self._problem = problem
+        self._stored, self._augment = examples_of(problem).training, examples_of(problem).augment
         self._reads_together = not self._stored.is_lazy and not problem.redefines(Supervised, "examples", "rows")
         self._rows: dict[int, NDArray[np.int64]] = {}
         """The rows of the training set that each client has."""
@@ -36,12 +37,12 @@ class StepBatches:
     def read(self, wanted: Sequence[WantedBatch]) -> list[Pair]:
         """Return a batch for each item. The tensors of different batches may be views of one."""
         if not self._reads_together or not wanted:
-            return [self._problem._batch(client, torch.from_numpy(at), seed) for client, at, seed in wanted]
+            return [client_batch(self._problem, client, torch.from_numpy(at), seed) for client, at, seed in wanted]
         rows = np.concatenate([self._rows_of(each.client)[each.positions] for each in wanted])
         inputs, targets = self._stored.read(self._stored.placed(torch.from_numpy(rows)))
-        if self._problem._augment is not None:
+        if self._augment is not None:
             batches = [(len(each.positions), each.seed ^ AUGMENT_KEY) for each in wanted]
-            inputs, targets = augmented_together(inputs, targets, self._problem._augment, batches)
+            inputs, targets = augmented_together(inputs, targets, self._augment, batches)
         lengths = [len(each.positions) for each in wanted]
         return list(zip(torch.split(inputs, lengths), torch.split(targets, lengths), strict=True))
 

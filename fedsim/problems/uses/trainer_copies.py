@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 
 import torch
 
@@ -10,9 +11,18 @@ from fedsim.client import LocalSGD
 from fedsim.problems.architectures import with_architecture
 from fedsim.problems.base import Problem, details_of
 from fedsim.problems.evaluating.evaluator import Assistance
-from fedsim.problems.examples.training_set import device_examples
+from fedsim.problems.gradients.device_examples import DeviceExamples
 from fedsim.problems.sharing import Sharing
-from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised import (
+    Supervised,
+    evaluation_of,
+    examples_of,
+    model_of,
+    set_evaluation,
+    set_examples,
+    set_model,
+)
+from fedsim.problems.thread_use import ThreadUse
 
 
 def problem_of_job(problem: Problem, rule: LocalSGD) -> Problem:
@@ -26,13 +36,23 @@ def narrow_problem(problem: Problem, rate: float, scaled: bool) -> Supervised:
     """Return a copy of a problem without private parameters that trains its narrow model on the same data."""
     gradients = details_of(problem).narrowed(rate, scaled).gradients.for_thread()
     assert isinstance(problem, Supervised)
-    other = problem._with_gradients(gradients)
-    other._initial, other.layout = gradients.flat.values.clone(), gradients.flat.layout
-    other.sharing = problem.sharing and Sharing(other.layout, other._initial, ())
-    other._model_metrics, other._assistance = {}, Assistance()  # that of the problem may hold its module on a GPU
-    if other.chain() is None:
-        other._module_gradients = gradients.without_autograd()
+    other = copy.copy(problem)
+    model = replace(model_of(problem), gradients=gradients, initial=gradients.flat.values.clone())
+    set_model(other, model)
+    other.layout = gradients.flat.layout
+    other.sharing = problem.sharing and Sharing(other.layout, model.initial, ())
+    # The problem's assistance may hold its own module on a GPU.
+    set_evaluation(other, replace(evaluation_of(problem), added_metrics={}, assistance=Assistance()))
+    if other.chain() is None:  # otherwise faster engines train it
+        set_model(other, replace(model, gradients=gradients.without_autograd()))
     return other
+
+
+def device_examples(problem: Problem, device: torch.device) -> DeviceExamples:
+    """Return the object that copies the training set of a problem to a device."""
+    if isinstance(problem, Supervised):
+        return examples_of(problem).copies_on(device)
+    return DeviceExamples(device)
 
 
 def sharing_examples(problem: Problem, device: torch.device) -> Problem:
@@ -40,5 +60,10 @@ def sharing_examples(problem: Problem, device: torch.device) -> Problem:
     if device.type == "cpu" or not isinstance(problem, Supervised):
         return problem
     other = copy.copy(problem)
-    other._device_examples = device_examples(problem, device)
+    set_examples(other, replace(examples_of(problem), device_copies=device_examples(problem, device)))
     return other
+
+
+def thread_use_of(problem: Problem) -> ThreadUse:
+    """Return whether copies of any problem can train at the same time."""
+    return problem._thread_use() or ThreadUse(obstacle=f"{type(problem).__name__} has no torch module")

@@ -14,7 +14,7 @@ from fedsim.devices.edges import EdgeFile
 from fedsim.devices.graphs import Graph
 from fedsim.devices.traces import _Matching
 from fedsim.problems import Problem
-from fedsim.problems.labelled import LabelledProblem, client_number
+from fedsim.problems.labelled import LabelledProblem, client_number, data_facts
 from fedsim.problems.models import Architectures
 from fedsim.strategy import Strategy
 
@@ -50,7 +50,9 @@ def check_file_numbers(problem: Problem) -> None:
 
 def keeps_drawn_numbers(problem: Problem) -> bool:
     """Return whether a resumed run has named clients with random numbers, which a new run would sort."""
-    return isinstance(problem, LabelledProblem) and not problem._sorts_names and None in _other_numbers(problem)
+    if not isinstance(problem, LabelledProblem) or data_facts(problem).sorts_names:
+        return False
+    return None in _other_numbers(problem)
 
 
 def _other_numbers(problem: Problem) -> list[int | None]:

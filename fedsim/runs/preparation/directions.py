@@ -7,9 +7,9 @@ from pathlib import Path
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.records.directions import direction, unknown_direction
 from fedsim.problems import Problem
-from fedsim.problems.scoring.metric_columns import (
-    first_column,
-    follows_first_column,
+from fedsim.problems.supervised import Supervised
+from fedsim.problems.uses.metric_columns import (
+    followed_column,
     keep_directions,
     metric_without_direction,
 )
@@ -42,12 +42,13 @@ def require_direction(problem: Problem, setting: str) -> None:
 
 def _keep_stored_direction(problem: Problem, resumed: Path | None) -> None:
     """Let a resumed run follow its first metric in the direction in which it has begun; None is a new run."""
-    if not follows_first_column(problem):
+    first = followed_column(problem)
+    if first is None or not isinstance(problem, Supervised):
         return
     keep_directions(problem, {})  # the problem may have served for another resume
     if resumed is None:
         return
-    run, first = load(resumed), first_column(problem)
+    run = load(resumed)
     present = direction(first, problem.metric_directions)
     stored = run._stated_directions.get(first) or run._direction_of_its_release(first)
     if stored is None or stored == present:

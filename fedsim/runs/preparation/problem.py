@@ -17,10 +17,12 @@ from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.checks.further_outputs import numbered_as
-from fedsim.problems.examples.held_out import GivenSplit, split_seed
+from fedsim.problems.labelled import set_sorts_names
+from fedsim.problems.options import GivenSplit
 from fedsim.problems.supervised import Supervised, gradients_of
 from fedsim.problems.uses.optimized_copies import try_optimizer
-from fedsim.problems.uses.run_needs import Arithmetic, RunNeeds, take_needs
+from fedsim.problems.uses.run_needs import Arithmetic, RunNeeds, keep_split, take_needs
+from fedsim.problems.uses.splits import split_seed
 from fedsim.runs.limits import load_continuable
 from fedsim.runs.preparation.convolutions import offer_convolutions
 from fedsim.runs.provenance.initial_tests import split_to_keep
@@ -57,9 +59,10 @@ def prepare_problem(
     """Prepare a problem for a strategy. Nodes get the server's ``split``; also see :func:`prepare_encoded`."""
     if isinstance(problem, Supervised):
         take_needs(problem, needs_of(strategy))
-        vars(problem)["_given_split"] = split or split_to_keep(problem, clients, randomness.seed, initial, resumed)
+        keep_split(problem, split or split_to_keep(problem, clients, randomness.seed, initial, resumed))
     if isinstance(problem, LabelledProblem):
-        problem._sorts_names = not isinstance(resumed, Path) or DRAWN_NUMBERS not in load_continuable(resumed).manifest
+        has_drawn_numbers = isinstance(resumed, Path) and DRAWN_NUMBERS in load_continuable(resumed).manifest
+        set_sorts_names(problem, not has_drawn_numbers)
     with numbered_as(_encoding_of(resumed)):
         prepare_encoded(problem, clients, randomness, initial, resumed, fit)
     if not isinstance(resumed, Path) and (seed := split_seed(problem)) is not None and split is None:

@@ -18,9 +18,8 @@ from fedsim.data.summary import UNLABELLED
 from fedsim.data.tables.reading.folders import find_files
 from fedsim.problems.architectures import each_model
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
-from fedsim.problems.examples.training_set import examples_of
 from fedsim.problems.flops.counter import FlopCounter, PassFlops
-from fedsim.problems.supervised import Supervised, evaluator_of
+from fedsim.problems.supervised import Supervised, evaluator_of, examples_of
 from fedsim.problems.uses.server_examples import Charge, ExamplesAtServer, server_share, server_source
 from fedsim.runs.preparation.example_files import read_examples
 from fedsim.runs.provenance.record import source_settings
@@ -54,7 +53,7 @@ def prepare_server_examples(sim: Simulation) -> None:
 
 def _read(problem: Supervised, path: str) -> tuple[ExampleSet, str]:
     """Return the examples of a file as the problem's models take them, and why they have no labels, if so."""
-    encoding, like = problem.encoding, examples_of(problem)
+    encoding, like = problem.encoding, examples_of(problem).training
     assert encoding is not None
     if _is_part_of_data(problem, Path(path)):
         raise ConfigError(
@@ -115,7 +114,7 @@ def _is_part_of_data(problem: Supervised, path: Path) -> bool:
 
 def _without_held_out(problem: Supervised, examples: ExampleSet, path: str) -> ExampleSet:
     """Leave out the rows whose inputs are those of a validation or test example."""
-    train, test, clients = examples_of(problem), evaluator_of(problem).test, np.arange(problem.clients)
+    train, test, clients = examples_of(problem).training, evaluator_of(problem).test, np.arange(problem.clients)
     rows = [torch.from_numpy(problem.val_rows), *(problem.part_rows(clients, part) for part in problem.client_parts)]
     held_out = {*_keys(test), *_keys(train.subset(torch.cat(rows)))}
     if not train.is_lazy:  # Unrelated rows of a table are often equal. Reading all lazy examples would take long.

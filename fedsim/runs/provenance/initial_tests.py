@@ -13,7 +13,9 @@ from fedsim.core.errors import ConfigError
 from fedsim.core.records.release_keys import DRAWN_NUMBERS, UNSOUND
 from fedsim.core.settings.arguments import settings_of
 from fedsim.data.tables.settings import as_list
-from fedsim.problems.examples.held_out import BY_EXAMPLE, SPLIT_SEED, GivenSplit
+from fedsim.problems.examples.held_out import BY_EXAMPLE, SPLIT_SEED
+from fedsim.problems.labelled import LabelledProblem, data_facts
+from fedsim.problems.options import GivenSplit
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.loading import load
 from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites
@@ -84,7 +86,8 @@ def _why_trained(sim: Simulation, run: Run, earlier: Run) -> str:
     """Return the reason and the remedy; empty if all test rows are given, or were held out before."""
     if not _has_same_kind(run, earlier):
         return ""
-    is_drawn, of_clients = getattr(sim.problem, "_draws_test", False), run.setting("problem.client_test")
+    is_drawn = isinstance(sim.problem, LabelledProblem) and data_facts(sim.problem).draws_test
+    of_clients = run.setting("problem.client_test")
     if (is_drawn or of_clients) and (TEST_CAVEAT in earlier.summary or TEST_CAVEAT in earlier.manifest):
         return f"its run has started from such a model; {_TEST_FILE}"
     # Nodes may bring their own data without a setting of the server, which only shows when they connect.

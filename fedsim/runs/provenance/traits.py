@@ -15,7 +15,8 @@ from fedsim.core.records.release_keys import EXACT_SUMS
 from fedsim.core.user_code.introspection import argument_defaults
 from fedsim.local_rules.terms import terms_of
 from fedsim.problems import LabelledProblem, Problem, convex
-from fedsim.problems.examples.held_out import split_entries
+from fedsim.problems.labelled import data_facts
+from fedsim.problems.uses.splits import split_entries
 from fedsim.runs.parts import PARTS, find
 from fedsim.runs.provenance.initial_privacy import as_identity
 from fedsim.runs.provenance.loaded_data import EXAMPLES
@@ -70,12 +71,12 @@ def _unused(sim: Simulation, config: Mapping[str, Any]) -> list[str]:
 
 
 def _data_traits(problem: LabelledProblem) -> dict[str, Any]:
-    traits = split_entries(problem)
-    if entry := problem._data_use.entry:
+    traits, facts = split_entries(problem), data_facts(problem)
+    if entry := facts.use.entry:
         traits["data_use"] = entry
-    if examples := problem._examples_sha256:
+    if examples := facts.examples_sha256:
         traits[EXAMPLES] = examples
-    if labels := problem._labels_sha256:
+    if labels := facts.labels_sha256:
         traits[LABELS] = labels.split()
     return traits
 

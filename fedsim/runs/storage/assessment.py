@@ -14,7 +14,7 @@ from fedsim.data.sites import Sites
 from fedsim.data.summary import WARNING, listed
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, with_architecture
-from fedsim.problems.examples.row_groups import (
+from fedsim.problems.evaluating.row_groups import (
     class_predictions,
     constant_answer,
     jackknife,
@@ -22,9 +22,9 @@ from fedsim.problems.examples.row_groups import (
     measure_rows,
 )
 from fedsim.problems.labelled import LabelledProblem
-from fedsim.problems.scoring.metric_columns import metric_columns
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised, evaluator_of
+from fedsim.problems.uses.metric_columns import metric_columns
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluating.personal_measure import clients_and_models, has_private_parameters, own_models
 from fedsim.strategy import Reference

@@ -12,8 +12,8 @@ from fedsim.core.randomness import seeded
 from fedsim.pool.base import Pool
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.architectures import each_model
-from fedsim.problems.base import Problem, details_of
-from fedsim.problems.checks.copy_checks import small_batch
+from fedsim.problems.base import Problem
+from fedsim.problems.supervised import Supervised, copy_check_of, gradients_of
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_with
 from fedsim.problems.torch_modules.references import reachable
@@ -32,19 +32,19 @@ class GivenModel:
     def __init__(self, problem: Problem | None = None, pool: Pool | None = None) -> None:
         self.modules: dict[str, nn.Module] = {}
         self.weights: list[Tensor] = []
-        self._problems: dict[str, Any] = {}
+        self._problems: dict[str, Supervised] = {}
         self._trainers: Mapping[str, Any] = {}
-        if problem is not None and details_of(problem).has_module():
+        if isinstance(problem, Supervised):
             for number, (own, _) in enumerate(each_model(problem)):
                 self._problems[f"model {number}" if number else "model"] = own
             if isinstance(pool, InlinePool) and pool._trainer is not None:
                 self._trainers = pool._trainer.trainers_of_jobs()
         trainer: Any
         for job, trainer in self._trainers.items():  # narrow models and architectures are trained as copies
-            if trainer.problem._module_gradients.flat is not self._problems["model"]._module_gradients.flat:
+            if gradients_of(trainer.problem).flat is not gradients_of(self._problems["model"]).flat:
                 self._problems[f"model of job {job}"] = trainer.problem
         for name, own in self._problems.items():
-            flat = own._module_gradients.flat
+            flat = gradients_of(own).flat
             self.modules[name] = flat.module
             if isinstance(own.model, nn.Module):
                 self.modules[f"given {name}"] = own.model
@@ -64,14 +64,14 @@ class GivenModel:
     def overwrites(self, layer: nn.Module, attribute: str) -> bool:
         """Return whether a forward pass assigns an attribute without using its old value, so that it is no state."""
         for problem in self._problems.values():
-            module, unusable = problem._module_gradients.flat.module, object()
+            module, unusable = gradients_of(problem).flat.module, object()
             for name in (name for name, each in module.named_modules() if each is layer):
                 tensors = (each for each, _ in reachable([module]).values() if isinstance(each, Tensor))
                 memo = {id(each): each.detach().clone() for each in tensors if not each.is_leaf}
                 try:
                     other = copy_with(module, shared_weights(module) | memo | {id(getattr(layer, attribute)): unusable})
                     with seeded(0), torch.no_grad():
-                        small_batch(problem).loss(other)  # type: ignore[union-attr]
+                        copy_check_of(problem).small_batch().loss(other)  # type: ignore[union-attr]
                 except Exception:  # a user's module may raise anything
                     return False
                 return getattr(other.get_submodule(name), attribute) is not unusable

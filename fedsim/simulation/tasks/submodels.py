@@ -21,7 +21,7 @@ from fedsim.core.errors import SimulationError
 from fedsim.core.tensors.budget import loaded, tensor_of
 from fedsim.core.tensors.device_copies import moved
 from fedsim.federation import Task
-from fedsim.problems.architectures import Architecture
+from fedsim.problems.architecture_table import Architecture
 from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation.state.run_state import RunState
 

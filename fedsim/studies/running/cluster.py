@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from fedsim.core.errors import ConfigError, PoolLostError
-from fedsim.problems.examples.data_use import opening_lines
+from fedsim.problems.labelled import opening_lines
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.storage.pause import Pause
 from fedsim.studies.planning.plan import PlannedRun

@@ -29,6 +29,7 @@ from fedsim.devices.device_classes import DeviceCompute
 from fedsim.local_rules.sam import SAM
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
+from fedsim.problems.supervised import model_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.moon import Moon
@@ -87,7 +88,7 @@ def formats(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 def test_a_gradient_has_the_bits_of_plain_torch_in_this_format(norm: Any) -> None:
     module = Net(norm)
     problem = prepared(module, **ON)
-    gradient = problem.gradient(problem._initial.clone(), 0, None, 7)
+    gradient = problem.gradient(model_of(problem).initial.clone(), 0, None, 7)
     plain, (x, y) = copy.deepcopy(module).to(memory_format=torch.channels_last), problem.examples(0)
     plain.flatten = nn.Flatten()
     torch.manual_seed(7)
@@ -252,7 +253,7 @@ def activates_view(x: Tensor) -> Tensor:
 def test_a_view_shares_writes_with_its_tensor(flatten: Any) -> None:
     module = Net(flatten=flatten)
     problem = prepared(module, **ON)
-    gradient = problem.gradient(problem._initial.clone(), 0, None, 7)
+    gradient = problem.gradient(model_of(problem).initial.clone(), 0, None, 7)
     functional.cross_entropy(module(X), Y).backward()
     expected = torch.cat([each.grad.flatten() for each in module.parameters()])
     torch.testing.assert_close(gradient[: len(expected)], expected)
@@ -304,7 +305,7 @@ class OwnMeaning(fedsim.Classification):
 def test_a_subclass_keeps_its_own_attribute(formats: list[bool]) -> None:
     problem = pickle.loads(pickle.dumps(OwnMeaning()))
     problem.prepare(1, Randomness(0))
-    problem.gradient(problem._initial.clone(), 0, None, 0)
+    problem.gradient(model_of(problem).initial.clone(), 0, None, 0)
     assert problem.channels_last is True
     assert not any(formats)
 

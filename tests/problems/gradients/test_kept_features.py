@@ -18,8 +18,8 @@ from torch.nn import functional
 import fedsim
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
-from fedsim.problems import supervised
 from fedsim.problems.gradients import kept_features
+from fedsim.problems.preparing import fast_paths
 from fedsim.strategies.fedavg import FedAvg
 
 X, Y = torch.randn(60, 1, 6, 6, generator=torch.Generator().manual_seed(0)), torch.arange(60) % 3
@@ -108,7 +108,7 @@ def simulate(make: Callable[[], nn.Module], data: Any = None, local: Any = None,
 
 def assert_as_without(make: Callable[[], nn.Module], run: fedsim.Run, data: Any = None, **more: Any) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(supervised, "frozen_weights", lambda _: 0)
+        patch.setattr(fast_paths, "frozen_weights", lambda _: 0)
         plain, _ = simulate(make, data, **more)
     torch.testing.assert_close(run.model, plain.model, rtol=0, atol=1e-5)
     torch.testing.assert_close(

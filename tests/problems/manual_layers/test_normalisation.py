@@ -23,10 +23,10 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Natural
 from fedsim.local_rules import SAM
 from fedsim.pool import InlinePool
-from fedsim.problems import supervised
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.manual_layers.conversion import manual_layers
 from fedsim.problems.manual_layers.layers import GradientWriter, to_channels_last, with_running_statistics
+from fedsim.problems.preparing import fast_paths
 from fedsim.problems.supervised import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
@@ -239,7 +239,7 @@ def run(problem, strategy=FedAvg, rule=fedsim.LocalSGD, **more):
 
 
 def by_autograd(monkeypatch):
-    monkeypatch.setattr(supervised, "setting_against_layers", lambda problem: "of a test")
+    monkeypatch.setattr(fast_paths, "setting_against_layers", lambda *_: "of a test")
 
 
 CASES = {

@@ -103,7 +103,7 @@ def test_a_direction_of_no_entry_is_rejected():
 
 @pytest.mark.parametrize("tried", [1, 500])  # with one example, the trial finds the entry of one class
 def test_a_group_without_an_entry_has_no_number(tried, monkeypatch, tmp_path):
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", tried)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", tried)
     x, y = arrays(120)
     frame = pd.DataFrame(x.numpy(), columns=list("abcdefgh")).assign(
         label=y.numpy(), site=np.where(y < 2, "north", "south")

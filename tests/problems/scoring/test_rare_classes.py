@@ -16,6 +16,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
 from fedsim.problems.models import Logistic
 from fedsim.problems.scoring.metrics import METRICS
+from fedsim.problems.uses.run_needs import use_encoding_of_server
 from fedsim.strategies.fedavg import FedAvg
 
 RNG = np.random.default_rng(0)
@@ -110,7 +111,7 @@ def test_a_node_takes_the_weights_of_the_server() -> None:
     server = problem_of(class_weights="balanced")
     server.prepare(2, Randomness(0))
     node = server.with_data(fedsim.Dataset.from_arrays(X[:2], [0, 1], X[:2], [0, 1]), Iid())
-    node._server_encoding = type(server.encoding).from_json(server.encoding.to_json())
+    use_encoding_of_server(node, type(server.encoding).from_json(server.encoding.to_json()))
     node.prepare(1, Randomness(0))
     assert node.encoding.class_weights == pytest.approx(0.5 / np.array([IS_RARE.mean(), 1 - IS_RARE.mean()]))
 

@@ -294,7 +294,7 @@ def test_the_check_changes_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_compiled_architectures_stay_on_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.problems.supervised.check_compiler", lambda: None)
+    monkeypatch.setattr("fedsim.problems.checks.argument_checks.check_compiler", lambda: None)
     monkeypatch.setattr(torch, "compile", lambda module, **_: module)
     helped = all_threads_work(monkeypatch)
     short([Stack, Stack], FedDF(RULE(), steps=0), threads=3, problem={"compile": True})

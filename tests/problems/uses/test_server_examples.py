@@ -107,7 +107,7 @@ LOSSES = {  # the positions of an example, the problem's settings, and the loss 
 
 @pytest.mark.parametrize("kind", LOSSES)
 def test_loss_and_gradient_do_not_depend_on_the_batches(kind, monkeypatch):
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 7)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 7)
     torch.manual_seed(0)
     positions, settings, loss_of = LOSSES[kind]
     x, y = torch.randn(90, *positions, 4), torch.arange(90) // 30  # class by class, so that batches differ
@@ -130,7 +130,7 @@ def test_loss_and_gradient_do_not_depend_on_the_batches(kind, monkeypatch):
 
 
 def test_the_clock_counts_the_passes_for_a_loss_of_all_outputs_once(monkeypatch):
-    monkeypatch.setattr("fedsim.problems.supervised.EVALUATED_AT_ONCE", 4)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 4)
     system = fedsim.System(ConstantCompute(1e-9, server_gflops=1e-6))
     runs = (
         simulate(Trusting(), problem(server_examples=0.2, loss=each), 1, system=system) for each in (None, soft_dice)

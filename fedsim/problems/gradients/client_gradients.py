@@ -1,0 +1,98 @@
+"""Computes gradients on the batches of one client: at once, in parts, or from a frozen backbone's kept features."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedsim.client.context import ExampleChange
+from fedsim.data.batching.batches import copied
+from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
+from fedsim.problems.gradients.batch import Objective
+from fedsim.problems.gradients.gradients import Gradients
+
+PART_KEY = 0x85EBCA6B
+"""Changes the seed of a step, so that the parts of a batch draw different numbers."""
+
+_GradientOfPart = Callable[[Tensor | None, int, Any, Tensor], Tensor]
+"""Returns a gradient, given the positions of some examples, a seed, and the inputs and targets at these positions."""
+
+
+class ClientGradients(NamedTuple):
+    """The gradients of one client's loss. The methods take the arguments of :meth:`fedsim.Problem.gradient`."""
+
+    gradients: Gradients
+    client: int
+    read: Callable[..., tuple[Any, Tensor]]
+    """Returns the client's inputs and targets, given a ``batch`` and, in training, the ``seed`` of the step."""
+    samples: NDArray[np.int64]
+    """The number of training examples of each client, ``[clients]``."""
+    draws_random_numbers: bool
+    micro_batch: int | None
+
+    def gradient(self, x: Tensor, batch: Tensor | None, seed: int) -> Tensor:
+        """Return the gradient of the problem's loss, by the fastest way."""
+
+        def of_part(positions: Tensor | None, seed: int, inputs: Any, targets: Tensor) -> Tensor:
+            return self.gradients.gradient(x, inputs, targets, self._seed_of_module(seed), self._kept_loss(positions))
+
+        return self._accumulated(x, batch, seed, of_part)
+
+    def gradient_parts(self, x: Tensor, batch: Tensor | None, seed: int) -> list[Tensor]:
+        """Return :meth:`gradient` as consecutive parts of the vector; only without ``micro_batch``."""
+        inputs, targets = self.read(batch, seed)
+        return self.gradients.gradient_parts(x, inputs, targets, self._seed_of_module(seed), self._kept_loss(batch))
+
+    def descend(self, x: Tensor, batch: Tensor | None, seed: int, lr: float) -> None:
+        """Make the step ``x <- x - lr * gradient`` in place; only without ``micro_batch``."""
+        inputs, targets = self.read(batch, seed)
+        self.gradients.descend(x, inputs, targets, lr, self._seed_of_module(seed), self._kept_loss(batch))
+
+    def by_autograd(
+        self, x: Tensor, batch: Tensor | None, seed: int, objective: Objective | None, change: ExampleChange | None
+    ) -> Tensor:
+        """Return the gradient of ``objective`` unless it is None, and for inputs that ``change`` has changed."""
+
+        def of_part(_: Tensor | None, seed: int, inputs: Any, targets: Tensor) -> Tensor:
+            if batch is None:  # the problem keeps a client's examples, and a rule may change them in place
+                inputs, targets = copied((inputs, targets))
+            # A rule's own loss may draw random numbers, even if the module does not.
+            own_seed = self._seed_of_module(seed) if objective is None else seed
+            return self.gradients.by_autograd(x, inputs, targets, own_seed, objective, change)
+
+        return self._accumulated(x, batch, seed, of_part)
+
+    def _accumulated(self, x: Tensor, batch: Tensor | None, seed: int, of_part: _GradientOfPart) -> Tensor:
+        """The gradient of a batch, as the mean over its parts if it is larger than ``micro_batch``."""
+        if self.micro_batch is None:
+            return of_part(batch, seed, *self.read(batch, seed))
+        if batch is None:
+            batch = torch.arange(int(self.samples[self.client]))
+        flat, parts = self.gradients.flat, []
+        for number, positions in enumerate(torch.split(batch, self.micro_batch)):
+            own_seed = seed ^ (number * PART_KEY)
+            inputs, targets = self.read(positions, own_seed)
+            weight = 0.0
+            if len(targets):
+                weight = weight_in_mean(flat.loss, targets, flat.call.shift)
+            parts.append((weight, partial(of_part, positions, own_seed, inputs, targets)))
+        return accumulated(x, parts)
+
+    def _seed_of_module(self, seed: int) -> int | None:
+        """The seed of a step; None if the module draws nothing, so that no generator has to be seeded."""
+        if self.draws_random_numbers:
+            return seed
+        return None
+
+    def _kept_loss(self, batch: Tensor | None) -> Objective | None:
+        """The loss of a batch as a function of a frozen backbone's kept features; None if there are none."""
+        features = self.gradients.features
+        if features is None:
+            return None
+        return partial(features.loss, self.gradients.flat, self.client, batch, self.read)
