@@ -1,4 +1,11 @@
-"""The interface of all problems."""
+"""The interface of all problems: what is learnt, as gradients and metrics of one flat vector.
+
+A run calls :meth:`Problem.prepare` once. Then clients call :meth:`Problem.gradient` in each local step, and the run
+calls :meth:`Problem.evaluate` for each row of its metrics. A new problem needs only these three methods. All others
+have defaults, which either work for any problem or reject the setting that needs them.
+
+In shapes, ``d`` is the number of parameters in the server's model, and ``k`` a number of clients.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +113,8 @@ class Problem(Overridable, Recorded, ABC):
         super().__init_subclass__(**more)
         reset_data_declarations(cls, Problem)
 
+    # ---- what every problem defines --------------------------------------------------------------
+
     @abstractmethod
     def prepare(self, clients: int, randomness: Randomness) -> None:
         """Load or draw the data and distribute them over the clients. Sets ``clients``, ``samples`` and ``layout``.
@@ -115,20 +124,6 @@ class Problem(Overridable, Recorded, ABC):
             randomness: source of the run's random numbers. Use no other random numbers, so that they depend only on the
                 seed.
         """
-
-    @property
-    def metric_directions(self) -> dict[str, str]:
-        """The directions that ``better`` and ``target_metric`` state, by metric. They are stored with a run."""
-        from fedsim.core.records.directions import (  # a strategy's import does not need it
-            check_better,
-            direction_of_target,
-        )
-
-        return direction_of_target(self.target_metric) | check_better(self.better)
-
-    def initial(self) -> Tensor:
-        """A new copy of the initial model ``[d]``; zeros unless overridden."""
-        return self.layout.zeros()
 
     @abstractmethod
     def gradient(self, x: Tensor, client: int, batch: Tensor | None, seed: int) -> Tensor:
@@ -142,36 +137,142 @@ class Problem(Overridable, Recorded, ABC):
             seed: 63-bit seed for the model's random numbers, such as those of dropout; different in each step.
         """
 
-    def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
-        """Make a step ``x <- x - lr * gradient`` in place, with ``lr [1]``.
-
-        Some problems override this method, to save the time and memory for a separate gradient.
-        """
-        x.addcmul_(lr, self.gradient(x, client, batch, seed), value=-1.0)
-
     @abstractmethod
     def evaluate(self, x: Tensor) -> dict[str, float]:
         """Metrics of one parameter vector, such as ``loss, accuracy, val_loss, val_accuracy``."""
 
-    def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
-        """Change the training examples of some clients, for attacks on data.
+    # ---- the model -------------------------------------------------------------------------------
+
+    def initial(self) -> Tensor:
+        """A new copy of the initial model ``[d]``; zeros unless overridden."""
+        return self.layout.zeros()
+
+    def state_dict(self, x: Tensor) -> dict[str, Any]:
+        """The model with parameters ``x [d]`` as named tensors, as runs save it."""
+        return {name: each.clone() for name, each in self.layout.split(x).items()}
+
+    def saved_tensors(self, x: Tensor) -> dict[str, Any]:
+        """The :meth:`state_dict`, if possible without copies, and then valid until the next call of the problem."""
+        from fedsim.problems.torch_modules.frozen import saved_state
+
+        module = self.loaded_module(x)
+        is_overridden = not str(getattr(self.state_dict, "__module__", "")).startswith("fedsim.")
+        if module is None or is_overridden:
+            return self.state_dict(x)
+        return saved_state(module)
+
+    def read_model(self, path: str | Path, setting: str) -> Tensor:
+        """The model in a safetensors file as a vector, including private parameters and running statistics.
 
         Args:
+            path: the file, with the tensors of :meth:`state_dict`.
+            setting: name of the setting with this path, for error messages.
+
+        Raises:
+            ConfigError: if the file cannot be read, or does not have the tensors of the model.
+        """
+        from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, tied_names
+
+        module = self.loaded_module(self.initial())
+        tied = []
+        if module is not None:
+            tied = tied_names(module)
+        expected = {name: each for name, each in self.saved_tensors(self.initial()).items() if is_stored_by_name(each)}
+        state, metadata = read_state(setting, path, expected, tied)
+
+        # A file that lacks the frozen weights has their hash.
+        if FROZEN_HASH in metadata and module is not None and metadata[FROZEN_HASH] != frozen_sha256(module):
+            raise ConfigError(f"{setting}={path}: was trained with other frozen weights; use the same model")
+        if UNTRAINED in metadata:
+            warn_of_untrained(f"{setting}={path}")
+
+        if self.sharing is None:
+            model = self.layout.join(state)
+        else:
+            model = self.sharing.join(state)
+
+        # The vector has only the trained tensors, so other values in the file would be lost silently.
+        for name, own in self.saved_tensors(model).items():
+            if name not in state:  # other programs write no sparse buffers or extra state
+                continue
+            if name in self.counters:  # each task resets them
+                continue
+            if not same_entry(own, state[name]):
+                raise ConfigError(
+                    f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own "
+                    "model; load them into your module first, as by load_state_dict(fedsim.load(DIR).model)"
+                )
+        return model
+
+    def loaded_module(self, x: Tensor) -> nn.Module | None:
+        """The problem's own torch module with parameters ``x [d]``; None if the model is no torch module.
+
+        The module is no copy. It must not be changed, and has these parameters until the next call of the problem.
+        """
+        return None
+
+    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
+        """A copy of the model as a torch module, and an example ``[1, ...]`` of zeros; see :meth:`Federation.network`.
+
+        Raises:
+            ConfigError: if the model is no torch module.
+        """
+        raise ConfigError(f"problem: {type(self).__name__} has no torch module, which this strategy needs")
+
+    # ---- the data --------------------------------------------------------------------------------
+
+    def data_sha256(self) -> str:
+        """SHA-256 of the data after :meth:`prepare`. A run is only resumed on data with the same hash.
+
+        By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
+        computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
+        """
+        return default_data_sha256(self, Problem)
+
+    def class_counts(self) -> NDArray[np.int64] | None:
+        """Number of training examples by client and class, ``[clients, classes]``; None if there are no classes."""
+        return None
+
+    def client_table(self) -> dict[str, NDArray[Any]]:
+        """Columns for ``clients.parquet``, each of length ``clients``."""
+        return {"samples": self.samples}
+
+    # ---- further metrics -------------------------------------------------------------------------
+
+    @property
+    def metric_directions(self) -> dict[str, str]:
+        """The directions that ``better`` and ``target_metric`` state, by metric. They are stored with a run."""
+        # Imported here, because the import of a strategy does not need it.
+        from fedsim.core.records.directions import check_better, direction_of_target
+
+        return direction_of_target(self.target_metric) | check_better(self.better)
+
+    def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
+        """Metrics of one parameter vector on the held-out examples of each client, such as ``loss, accuracy``.
+
+        Args:
+            x: the parameters ``[d]``; must not be changed.
             clients: ids of the clients, ``[k]``.
-            change: the attack, which is called once for each of these clients, in their order.
+            part: the part of the held-out examples, one of ``client_parts``.
+
+        Returns:
+            The values ``[k]`` of each metric, NaN for clients without examples in this part. Empty if the problem has
+            no held-out examples.
+        """
+        return {}
+
+    def add_metric(self, name: str, metric: ModelMetric | ModuleMetric) -> None:
+        """Add a metric to the result of :meth:`evaluate`. It is computed for the test examples.
+
+        The setting ``evaluate_fn`` adds a metric of the module itself, which a run computes for its global model.
 
         Raises:
-            ConfigError: if the problem has no examples with classes, or if clients share examples.
+            ConfigError: if the problem has no test examples with classes.
         """
-        raise ConfigError(f"attack: {type(self).__name__} has no examples with classes that an attacker could change")
+        kind = type(self).__name__
+        raise ConfigError(f"problem: {kind} has no test examples with classes for {name}; take classification")
 
-    def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
-        """The :meth:`gradient` over examples that ``change`` has changed, for local rules such as adversarial training.
-
-        Raises:
-            ConfigError: if the problem has no examples that can be changed.
-        """
-        raise ConfigError(f"local: its rule changes examples, and {type(self).__name__} has none")
+    # ---- what only some local rules and attacks need ---------------------------------------------
 
     def example_losses(self, x: Tensor, client: int, batch: Tensor | None = None) -> Tensor:
         """The loss of each of a client's training examples, ``[samples]``, or of those in ``batch``.
@@ -192,13 +293,13 @@ class Problem(Overridable, Recorded, ABC):
         """Raise the ConfigError of :meth:`example_losses` if the problem has none."""
         self.example_losses(self.initial(), int(self.samples.argmax()))
 
-    def network(self, x: Tensor) -> tuple[nn.Module, Tensor]:
-        """A copy of the model as a torch module, and an example ``[1, ...]`` of zeros; see :meth:`Federation.network`.
+    def gradient_at(self, x: Tensor, client: int, batch: Tensor | None, seed: int, change: ExampleChange) -> Tensor:
+        """The :meth:`gradient` over examples that ``change`` has changed, for local rules such as adversarial training.
 
         Raises:
-            ConfigError: if the model is no torch module.
+            ConfigError: if the problem has no examples that can be changed.
         """
-        raise ConfigError(f"problem: {type(self).__name__} has no torch module, which this strategy needs")
+        raise ConfigError(f"local: its rule changes examples, and {type(self).__name__} has none")
 
     def convex_bound(self, x: Tensor, client: int) -> ConvexBound:
         """A convex upper bound of a client's mean loss that equals the loss at the parameters ``x [d]``.
@@ -213,16 +314,26 @@ class Problem(Overridable, Recorded, ABC):
             "data=temperatures clients=4"
         )
 
-    def add_metric(self, name: str, metric: ModelMetric | ModuleMetric) -> None:
-        """Add a metric to the result of :meth:`evaluate`. It is computed for the test examples.
+    def change_examples(self, clients: NDArray[np.int64], change: Poison) -> None:
+        """Change the training examples of some clients, for attacks on data.
 
-        The setting ``evaluate_fn`` adds a metric of the module itself, which a run computes for its global model.
+        Args:
+            clients: ids of the clients, ``[k]``.
+            change: the attack, which is called once for each of these clients, in their order.
 
         Raises:
-            ConfigError: if the problem has no test examples with classes.
+            ConfigError: if the problem has no examples with classes, or if clients share examples.
         """
-        kind = type(self).__name__
-        raise ConfigError(f"problem: {kind} has no test examples with classes for {name}; take classification")
+        raise ConfigError(f"attack: {type(self).__name__} has no examples with classes that an attacker could change")
+
+    # ---- faster ways to train --------------------------------------------------------------------
+
+    def descend(self, x: Tensor, client: int, batch: Tensor | None, seed: int, lr: Tensor) -> None:
+        """Make a step ``x <- x - lr * gradient`` in place, with ``lr [1]``.
+
+        Some problems override this method, to save the time and memory for a separate gradient.
+        """
+        x.addcmul_(lr, self.gradient(x, client, batch, seed), value=-1.0)
 
     def chain(self) -> Chain | None:
         """The problem as a chain of linear layers, which can be trained without autograd; None for other models."""
@@ -231,14 +342,6 @@ class Problem(Overridable, Recorded, ABC):
     def stackable_module(self) -> StackableModule | None:
         """The problem as a module that a GPU can train for many clients at once; None if this is impossible."""
         return None
-
-    def to_device(self, device: torch.device) -> Problem:
-        """A copy for training on another device, with its data there. It only takes vectors on this device.
-
-        Raises:
-            ConfigError: if this problem can only be trained in main memory.
-        """
-        raise ConfigError(f"device={device.type}: {type(self).__name__} is trained in main memory only, use device=cpu")
 
     def with_linear(self, make: Callable[[str, str | None], ManualLayer]) -> Problem:
         """A copy that uses other code for its linear layers, such as a compiled kernel.
@@ -258,9 +361,22 @@ class Problem(Overridable, Recorded, ABC):
         """
         return self
 
-    def _details_for_simulator(self) -> Details:
-        """One object for all :class:`Details`, so that their names stay free for the attributes of a subclass."""
-        return Details(self)
+    def to_device(self, device: torch.device) -> Problem:
+        """A copy for training on another device, with its data there. It only takes vectors on this device.
+
+        Raises:
+            ConfigError: if this problem can only be trained in main memory.
+        """
+        raise ConfigError(f"device={device.type}: {type(self).__name__} is trained in main memory only, use device=cpu")
+
+    def computing_objects(self) -> Iterable[object]:
+        """The objects that compute gradients and metrics.
+
+        If one of them is user code, the global random generators are seeded before it runs.
+        """
+        return [self]
+
+    # ---- for the pool and the simulator ----------------------------------------------------------
 
     def _gradient_parts(self, x: Tensor, client: int, batch: Tensor | None, seed: int) -> list[Tensor]:
         """The :meth:`gradient` in consecutive parts, which saves a copy. Running statistics may be left out."""
@@ -270,13 +386,13 @@ class Problem(Overridable, Recorded, ABC):
         """Whether copies by :meth:`_for_thread` can train at the same time; None if there are no such copies."""
         return None
 
-    def _differs_from(self, other: Any) -> bool:
-        """Whether this problem has changed since :meth:`_for_thread` has made ``other``."""
-        return False
-
     def _for_thread(self) -> Problem:
         """A copy that shares the data, and nothing that training changes."""
         raise NotImplementedError
+
+    def _differs_from(self, other: Any) -> bool:
+        """Whether this problem has changed since :meth:`_for_thread` has made ``other``."""
+        return False
 
     def _keeping_features(self, read_by_task: Callable[[], NDArray[np.int64]]) -> Problem:
         """A copy that trains with kept features of a frozen backbone; the problem itself if there is none.
@@ -288,96 +404,9 @@ class Problem(Overridable, Recorded, ABC):
     def _evaluate_with(self, assistance: Assistance) -> None:
         """Let evaluations use the kernel, threads and workers of a run's pool, if this problem can use them."""
 
-    def data_sha256(self) -> str:
-        """SHA-256 of the data after :meth:`prepare`. A run is only resumed on data with the same hash.
-
-        By default, the hash covers all arrays of the problem. Override this method if some arrays are not data, or are
-        computed from the data: ``return fedsim.content_sha256(self.x, self.y)``.
-        """
-        return default_data_sha256(self, Problem)
-
-    def evaluate_clients(self, x: Tensor, clients: NDArray[np.int64], part: str) -> dict[str, NDArray[np.float64]]:
-        """Metrics of one parameter vector on the held-out examples of each client, such as ``loss, accuracy``.
-
-        Args:
-            x: the parameters ``[d]``; must not be changed.
-            clients: ids of the clients, ``[k]``.
-            part: the part of the held-out examples, one of ``client_parts``.
-
-        Returns:
-            The values ``[k]`` of each metric, NaN for clients without examples in this part. Empty if the problem has
-            no held-out examples.
-        """
-        return {}
-
-    def state_dict(self, x: Tensor) -> dict[str, Any]:
-        """The model with parameters ``x [d]`` as named tensors, as runs save it."""
-        return {name: each.clone() for name, each in self.layout.split(x).items()}
-
-    def loaded_module(self, x: Tensor) -> nn.Module | None:
-        """The problem's own torch module with parameters ``x [d]``; None if the model is no torch module.
-
-        The module is no copy. It must not be changed, and has these parameters until the next call of the problem.
-        """
-        return None
-
-    def saved_tensors(self, x: Tensor) -> dict[str, Any]:
-        """The :meth:`state_dict`, if possible without copies, and then valid until the next call of the problem."""
-        from fedsim.problems.torch_modules.frozen import saved_state
-
-        module = self.loaded_module(x)
-        is_own = str(getattr(self.state_dict, "__module__", "")).startswith("fedsim.")  # else a user has overridden it
-        if module is not None and is_own:
-            return saved_state(module)
-        return self.state_dict(x)
-
-    def read_model(self, path: str | Path, setting: str) -> Tensor:
-        """The model in a safetensors file as a vector, including private parameters and running statistics.
-
-        Args:
-            path: the file, with the tensors of :meth:`state_dict`.
-            setting: name of the setting with this path, for error messages.
-
-        Raises:
-            ConfigError: if the file cannot be read, or does not have the tensors of the model.
-        """
-        from fedsim.problems.torch_modules.frozen import FROZEN_HASH, frozen_sha256, tied_names
-
-        module = self.loaded_module(self.initial())
-
-        tied = [] if module is None else tied_names(module)
-        expected = {name: each for name, each in self.saved_tensors(self.initial()).items() if is_stored_by_name(each)}
-        state, metadata = read_state(setting, path, expected, tied)
-        if FROZEN_HASH in metadata and module is not None and metadata[FROZEN_HASH] != frozen_sha256(module):
-            raise ConfigError(f"{setting}={path}: was trained with other frozen weights; use the same model")
-        if UNTRAINED in metadata:
-            warn_of_untrained(f"{setting}={path}")
-
-        layout = self.layout if self.sharing is None else self.sharing
-        model = layout.join(state)
-        # Other programs write no sparse buffers or extra state, so a file may lack these.
-        for name, own in self.saved_tensors(model).items():
-            if name in state and name not in self.counters and not same_entry(own, state[name]):
-                raise ConfigError(
-                    f"{setting}={path}: '{name}' is not trained, so its values must be those of the problem's own "
-                    "model; load them into your module first, as by load_state_dict(fedsim.load(DIR).model)"
-                )
-        return model
-
-    def computing_objects(self) -> Iterable[object]:
-        """The objects that compute gradients and metrics.
-
-        If one of them is user code, the global random generators are seeded before it runs.
-        """
-        return [self]
-
-    def class_counts(self) -> NDArray[np.int64] | None:
-        """Number of training examples by client and class, ``[clients, classes]``; None if there are no classes."""
-        return None
-
-    def client_table(self) -> dict[str, NDArray[Any]]:
-        """Columns for ``clients.parquet``, each of length ``clients``."""
-        return {"samples": self.samples}
+    def _details_for_simulator(self) -> Details:
+        """One object for all :class:`Details`, so that their names stay free for the attributes of a subclass."""
+        return Details(self)
 
 
 class JointLoss(NamedTuple):
@@ -476,7 +505,7 @@ class Details:
         Raises:
             ConfigError: if the model cannot be made narrower.
         """
-        self.problem.network(self.problem.initial())  # rejects problems without a module
+        self.problem.network(self.problem.initial())  # a problem without a module has its own message
         raise ConfigError(
             "model: cannot be made narrower, it is no module for classification or regression with one input; take "
             "mlp, cnn, lenet, resnet18_gn, or a module of such layers"
@@ -499,7 +528,9 @@ def objective_weights(samples: NDArray[np.int64], weighting: str) -> NDArray[np.
     Raises:
         ConfigError: if ``weighting`` is neither ``samples`` nor ``uniform``.
     """
-    weighting = check_choice("weighting", weighting, WEIGHTINGS)
-    counts = samples if weighting == "samples" else samples > 0
-    weights: NDArray[np.float64] = counts / (counts.sum() or 1)
+    counts = samples
+    if check_choice("weighting", weighting, WEIGHTINGS) == "uniform":
+        counts = (samples > 0).astype(np.int64)
+    total = counts.sum() or 1  # without any example, all weights are 0
+    weights: NDArray[np.float64] = counts / total
     return weights
