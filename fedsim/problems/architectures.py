@@ -90,7 +90,8 @@ def prepare_rule(rule: Any, problem: Problem) -> None:
 
 def each_model(problem: _Problem) -> Iterator[tuple[_Problem, Tensor | slice]]:
     """Yield the problem of each architecture with its places in the server's vector; or the problem with all places."""
-    if not (architectures := architectures_of(problem)):
+    architectures = architectures_of(problem)
+    if not architectures:
         yield problem, slice(None)
     for number, each in enumerate(architectures):
         yield with_architecture(problem, number), each.shared
@@ -98,7 +99,9 @@ def each_model(problem: _Problem) -> Iterator[tuple[_Problem, Tensor | slice]]:
 
 def problem_of_client(problem: _Problem, client: int) -> _Problem:
     """Return :func:`with_architecture` for the architecture of a client."""
-    return with_architecture(problem, int(architecture_of(problem)[client])) if architectures_of(problem) else problem
+    if not architectures_of(problem):
+        return problem
+    return with_architecture(problem, int(architecture_of(problem)[client]))
 
 
 def mean_over_clients(problem: Problem, metrics: Sequence[Mapping[str, float]]) -> dict[str, float]:

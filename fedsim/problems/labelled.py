@@ -150,30 +150,44 @@ class LabelledProblem(Problem):
 
     @override
     def prepare(self, clients: int, randomness: Randomness) -> None:
+        data, plain = self.__load()
+        self.__take_data(data, clients, randomness)
+        self.prepare_data(data, randomness)
+        self.__describe_data(data, plain)
+
+    def __load(self) -> tuple[Dataset, Dataset]:
+        """Return the data of this run, and those of a run without privacy, by which runs are compared."""
         loaded = load_for_run(self.data, self._targets, self._given_encoding)
         (data, self._data_sha256), (plain, self._plain_sha256) = loaded
         if self._given_encoding is None:
-            if (scaled := self._with_default_scaling(data)) is not data:
+            scaled = self._with_default_scaling(data)
+            if scaled is not data:
                 data, self._data_sha256 = scaled, content_sha256(scaled)
             check_public_scale(data)
-        self._has_stated_scaling = data.scaling_is_chosen or bool(data.moments and not data.pooled_statistics)
         if isinstance(data.train_x, Items) and not self._takes_items:
             raise ConfigError(f"{data.name}: comes from Dataset.from_items; take fedsim.StepProblem (problem=step)")
-        ties = data.ties or Ties()
-        self._sites, self._has_copies = Sites.of(data), ties.are_copies
-        self._has_groups = ties.groups is not None and not ties.are_copies
-        self._tested, self._draws_test = data.tested, data.test_is_split_off or data.test_is_drawn
         if data.augment and not self._can_augment:
             raise ConfigError(
                 f"data.augment={list(data.augment)}: has no effect with {type(self).__name__}; leave it out"
             )
+        return data, plain
+
+    def __take_data(self, data: Dataset, clients: int, randomness: Randomness) -> None:
+        """Set the attributes that follow from the data alone."""
+        self._has_stated_scaling = data.scaling_is_chosen or bool(data.moments and not data.pooled_statistics)
+        ties = data.ties or Ties()
+        self._sites, self._has_copies = Sites.of(data), ties.are_copies
+        self._has_groups = ties.groups is not None and not ties.are_copies
+        self._tested, self._draws_test = data.tested, data.test_is_split_off or data.test_is_drawn
         self._label_names, self.run_randomness = data.label_names, randomness
         self.clients, self.labels, self.outputs = clients, data.train_y.numpy(), data.outputs
         self._encoding = data.encoding
         self.pooled_statistics = _pooled_statistics(data, self._encoding, self._given_encoding)
         self.remarks = tuple(each for each in self.remarks if each not in self._data_remarks)  # of an earlier run
         self._unhashed_remarks = ()
-        self.prepare_data(data, randomness)
+
+    def __describe_data(self, data: Dataset, plain: Dataset) -> None:
+        """Check the user's data, and set ``data_summary`` and the remarks about the data."""
         is_users = isinstance(self.data, USERS_DATA)
         self._data_use, self._data_remarks = self._describe_use(data), ()
         if is_users or not is_fedsim(type(self.data).__module__):
@@ -181,14 +195,19 @@ class LabelledProblem(Problem):
             # One text, because the hash of a user's problem includes all attributes but single values.
             self._labels_sha256 = f"{content_sha256(data.train_y)} {content_sha256(data.test_y)}"
             self._data_remarks = (*overview(data), *self._data_use.lines)
-            self._unhashed_remarks += self._data_use.lines if is_users else self._data_remarks
+            if is_users:
+                self._unhashed_remarks += self._data_use.lines
+            else:
+                self._unhashed_remarks += self._data_remarks
+
         self._findings = None
         if self._checks_data or (self._checks_data is None and is_users and data.findings is not None):
             warnings = tuple(f"  {WARNING}{each}" for each in self._check(data, is_users))
             self._data_remarks += warnings
             self._unhashed_remarks += warnings
+
         self.data_summary = tuple(each for each in self._data_remarks if not each.lstrip().startswith(WARNING))
-        if not self.data_summary:
+        if not self.data_summary:  # of built-in data, only what is held out is worth a line
             self._data_remarks += self._data_use.held_out
             self._unhashed_remarks += self._data_use.held_out
         self.remarks = (*self._data_remarks, *self.remarks)

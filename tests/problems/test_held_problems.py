@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
 from torch import Tensor, nn
@@ -34,7 +36,7 @@ class Net(nn.Module):
 def hashed(model: object, x: Tensor = X) -> str:
     problem = fedsim.Classification((x, Y), model, Iid())
     problem.prepare(2, Randomness(0))
-    assert set(_parts(problem, [])[::2]) <= set(HASHED.split())  # a new attribute belongs into `_hashed`
+    assert set(_parts(problem, [])[::2]) <= set(HASHED.split())  # stored runs have hashes over these names
     before = fedsim.content_sha256(problem)
     problem._evaluate_with(InlinePool()._assistance())
     assert fedsim.content_sha256(problem) == before
@@ -71,3 +73,26 @@ def test_a_subclass_may_replace_the_examples_after_preparation() -> None:
     x = one.initial()
     assert torch.equal(one.gradient(x, 1, None, 3), other.gradient(x, 1, None, 3))
     assert one.evaluate(x) == other.evaluate(x)
+
+
+def test_assigned_examples_belong_to_one_copy() -> None:
+    problem = fedsim.Classification((X, Y), Net, Iid())
+    assert not hasattr(problem, "train_x")
+    problem.prepare(2, Randomness(0))
+    x, other = problem.initial(), copy.copy(problem)
+    before = problem.gradient(x, 1, torch.arange(3), 0)
+    other.train_y = 1 - other.train_y
+    assert not torch.equal(other.gradient(x, 1, torch.arange(3), 0), before)
+    assert torch.equal(problem.gradient(x, 1, torch.arange(3), 0), before)
+
+
+def test_a_subclass_may_give_the_examples_defaults() -> None:
+    class WithDefaults(fedsim.Classification):
+        train_x = spread = None
+
+    one, other = (kind((X, Y), Net, Iid()) for kind in (WithDefaults, fedsim.Classification))
+    assert one.train_x is WithDefaults.spread is None
+    for each in one, other:
+        each.prepare(2, Randomness(0))
+    assert torch.equal(one.train_x, other.train_x)
+    assert torch.equal(one.gradient(one.initial(), 1, None, 3), other.gradient(one.initial(), 1, None, 3))

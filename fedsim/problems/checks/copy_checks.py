@@ -21,11 +21,11 @@ class CopyCheck(NamedTuple):
     examples: ExampleSet
     micro_batch: int | None
 
-    def check(self, module: nn.Module | None = None) -> None:
-        """Raise :class:`ConfigError` if :meth:`fault` finds one."""
+    def check(self, module: nn.Module | None = None, use: str = "a copy is trained") -> None:
+        """Raise :class:`ConfigError` if :meth:`fault` finds one. ``use`` says why that matters."""
         fault = self.fault(module=module)
         if fault:
-            raise ConfigError(f"model: {fault}, and a copy is trained; {REMEDY}")
+            raise ConfigError(f"model: {fault}, and {use}; {REMEDY}")
 
     def fault(self, through: Through | None = None, module: nn.Module | None = None) -> str:
         """Return :func:`copy_fault` for ``module``, by default that of ``flat``; empty if it has no code of a user."""

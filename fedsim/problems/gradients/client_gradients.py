@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,10 +13,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedsim.client.context import ExampleChange
+from fedsim.core.tensors import step_losses
 from fedsim.data.batching.batches import copied
-from fedsim.problems.gradients.accumulation import accumulated, weight_in_mean
 from fedsim.problems.gradients.batch import Objective
 from fedsim.problems.gradients.gradients import Gradients
+from fedsim.problems.gradients.loss_of_batches import weight_in_mean
 
 PART_KEY = 0x85EBCA6B
 """Changes the seed of a step, so that the parts of a batch draw different numbers."""
@@ -82,7 +84,7 @@ class ClientGradients(NamedTuple):
             if len(targets):
                 weight = weight_in_mean(flat.loss, targets, flat.call.shift)
             parts.append((weight, partial(of_part, positions, own_seed, inputs, targets)))
-        return accumulated(x, parts)
+        return _weighted_mean(x, parts)
 
     def _seed_of_module(self, seed: int) -> int | None:
         """The seed of a step; None if the module draws nothing, so that no generator has to be seeded."""
@@ -96,3 +98,21 @@ class ClientGradients(NamedTuple):
         if features is None:
             return None
         return partial(features.loss, self.gradients.flat, self.client, batch, self.read)
+
+
+def _weighted_mean(x: Tensor, parts: Sequence[tuple[float, Callable[[], Tensor]]]) -> Tensor:
+    """Return the weighted mean of gradients at ``x [d]``, given the weight of each and a function that computes it."""
+    total, collector = sum(weight for weight, _ in parts), step_losses.wanted()
+    if not total:  # a rule's own loss may have a gradient without any label
+        return parts[0][1]()
+    mean = torch.zeros_like(x, dtype=torch.promote_types(x.dtype, torch.float32))
+    loss = x.new_zeros((), dtype=torch.float64)
+    for weight, gradient in (each for each in parts if each[0]):
+        of_part = step_losses.StepLosses(1)
+        of_part.rows_in_step = 1
+        with step_losses.collecting(of_part) if collector else nullcontext():
+            mean.add_(gradient(), alpha=weight / total)
+        loss.add_(of_part.of_only_step(), alpha=weight / total)
+    if collector:
+        collector.add(loss.to(torch.get_default_dtype()))
+    return mean.to(x.dtype)

@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from fractions import Fraction
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from fedsim.problems.gradients.accumulation import weight_in_mean
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.scoring.measures import Measure, joined
+from fedsim.problems.scoring.measures import Measure, joined, label_counts
 from fedsim.problems.torch_modules.calls import Forward
 
 ROUNDING = 1e-5
@@ -82,3 +81,18 @@ class LossOfBatches:
 
 def _are_close(first: Tensor, second: Tensor) -> bool:
     return bool((first - second).norm() <= ROUNDING * second.norm())
+
+
+def weight_in_mean(loss: Measure, targets: Tensor, shift: bool) -> float:
+    """Return the number by which the mean loss of a batch divides: its labels, or the weights of their classes."""
+    if targets.dtype is not torch.int64:
+        return float(targets.numel())
+    function = loss.function
+    if shift:
+        targets = targets[:, 1:]
+    if (type(function) is nn.CrossEntropyLoss or type(function) is nn.NLLLoss) and function.reduction == "mean":
+        labels = targets[targets != function.ignore_index].cpu()
+        return float(len(labels) if function.weight is None else function.weight.cpu().double()[labels].sum())
+    if targets.ndim == 1:  # counting would wait for a GPU
+        return float(len(targets))
+    return float(label_counts(targets).sum())

@@ -1,4 +1,7 @@
-"""The module of a prepared supervised problem, with its gradients and its initial values."""
+"""The module of a prepared supervised problem, with its gradients and its initial values.
+
+Call the module through its ``ModuleCall``, ``gradients.flat.call``, which hands it copies of the inputs.
+"""
 
 from __future__ import annotations
 

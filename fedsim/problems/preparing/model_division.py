@@ -9,6 +9,7 @@ from torch import Tensor
 
 from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.messages.name_lists import shortened
+from fedsim.core.vectors import Layout
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.head import private_parameters
 from fedsim.problems.preparing.model_settings import ModelSettings
@@ -20,6 +21,7 @@ class ModelDivision(NamedTuple):
     """The attributes of :class:`~fedsim.problems.base.Problem` with these names."""
 
     sharing: Sharing | None
+    layout: Layout
     counters: tuple[str, ...]
     remarks: tuple[str, ...]
 
@@ -62,13 +64,14 @@ def divide_model(
     if counters:
         remarks.append(f"reset in each task: {shortened(counters, 4)}")
 
-    sharing = None
+    sharing, of_server = None, layout
     if private_names or statistics:
         sharing = Sharing(layout, initial, private_names)
+        of_server = sharing.layout
         if private_names:
             items = f"{len(sharing.private_positions)} of {layout.size} numbers"
             remarks.append(f"clients do not send {items} of their models: {shortened(sharing.private_names, 4)}")
-    return ModelDivision(sharing, counters, (*remarks, *warn_of_evaluation_mode(flat.module)))
+    return ModelDivision(sharing, of_server, counters, (*remarks, *warn_of_evaluation_mode(flat.module)))
 
 
 def _check_statistics_are_allowed(settings: ModelSettings, statistics: Sequence[str]) -> None:

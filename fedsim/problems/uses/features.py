@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import starmap
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -182,10 +183,14 @@ def features_of(problem: Problem, x: Tensor, client: int, layer: str | None) -> 
     place, positions = feature_layer(problem, layer), torch.arange(int(problem.samples[client]))
 
     def computed(batching: Batching) -> list[tuple[Tensor, Tensor]]:
+        batches: Iterable[Batch]
+        if len(positions):
+            pairs = (client_batch(problem, client, each) for each in torch.split(positions, batching.size))
+            batches = starmap(flat.batch, pairs)
+        else:  # it gets tensors without rows, whose other sizes another client's batch shows
+            batches = [_trial_batch(problem)]
         parts = []
-        # A client without examples gets tensors without rows, whose other sizes another client's batch shows.
-        batches = (client_batch(problem, client, each) for each in torch.split(positions, batching.size))
-        for batch in (flat.batch(*each) for each in batches) if len(positions) else [_trial_batch(problem)]:
+        for batch in batches:
             with reading(module, {place}) as found:
                 batch.outputs(module)
             if place not in found:

@@ -127,45 +127,70 @@ class ExamplesAtServer(ServerExamples):
     ) -> Iterator[tuple[Batch, Forward]]:
         """Yield the batches of some rows, each with the forward pass of the model ``x``."""
         problem = self._problems[architecture]
-        flat, chosen = gradients_of(problem).flat, torch.arange(len(self)) if rows is None else torch.as_tensor(rows)
-        if x.shape != (flat.layout.size,):
-            line = f"the model must be a vector {[flat.layout.size]}, got {list(x.shape)}"
-            if len(self._problems) > 1:
-                line += "; pass x[fed.architectures[number]] and architecture=number"
-            raise ValueError(line)
+        self._check_vector(x, gradients_of(problem).flat)
         if architecture not in self._models:
-            if fault := fault_of_copies(problem, _holding):
-                raise ConfigError(f"problem.server_examples: the server computes with copies, but {fault}; {REMEDY}")
-            if self.device.type == "cpu":
-                module = problem.module_at(problem.initial())
-            else:
-                self._on_device[architecture] = evaluator_of(problem).gradients_on(self.device).flat
-                module = self._on_device[architecture].module.eval()
-            is_plain = has_only_known_layers(module) and not has_gradient_hooks(module)
-            self._models[architecture] = partial(_swapping if is_plain else _holding, module)
-        if self.device.type != "cpu":
-            flat = self._on_device[architecture]
+            self._prepare_model(architecture)
+        flat = self._on_device.get(architecture, gradients_of(problem).flat)
         batching = evaluator_of(problem).batching
         if largest_batch is not None:
             batching = batching.at_most(largest_batch)
-        for pair in self._examples.batches_of(chosen.long().cpu(), batching):
-            # BatchNorm has no gradient for its statistics. The module gets copies, which it may change in place.
-            tensors = {
-                name: (each.detach() if name in flat.changed_buffers else each).clone()
-                for name, each in flat.layout.split(x.to(flat.layout.dtype)).items()
-            }
+        if rows is None:
+            rows = torch.arange(len(self))
+        for pair in self._examples.batches_of(torch.as_tensor(rows).long().cpu(), batching):
+            tensors = _tensors_of(x, flat)
             batch = flat.batch(*(pair if x.is_cpu else moved(pair, x.device)))
             forward = batch.forward(self._models[architecture](tensors))
-            if self._charge is not None and is_charged:
-                self._charge(architecture, "forward", len(batch))
-                result: Any = forward.loss if forward.outputs is None else forward.outputs
-                if result.requires_grad:
-                    result.register_hook(partial(self._on_backward, architecture, len(batch)))
+            if is_charged:
+                self._charge_pass(architecture, len(batch), forward)
             yield batch, forward
+
+    def _check_vector(self, x: Tensor, flat: FlatModule) -> None:
+        if x.shape == (flat.layout.size,):
+            return
+        line = f"the model must be a vector {[flat.layout.size]}, got {list(x.shape)}"
+        if len(self._problems) > 1:
+            line += "; pass x[fed.architectures[number]] and architecture=number"
+        raise ValueError(line)
+
+    def _prepare_model(self, architecture: int) -> None:
+        """Copy the module of an architecture to the server's device."""
+        problem = self._problems[architecture]
+        fault = fault_of_copies(problem, _holding)
+        if fault:
+            raise ConfigError(f"problem.server_examples: the server computes with copies, but {fault}; {REMEDY}")
+        if self.device.type == "cpu":
+            module = problem.module_at(problem.initial())
+        else:
+            self._on_device[architecture] = evaluator_of(problem).gradients_on(self.device).flat
+            module = self._on_device[architecture].module.eval()
+        if has_only_known_layers(module) and not has_gradient_hooks(module):
+            self._models[architecture] = partial(_swapping, module)
+        else:
+            self._models[architecture] = partial(_holding, module)
+
+    def _charge_pass(self, architecture: int, examples: int, forward: Forward) -> None:
+        """Count a forward pass, and its backward pass if the strategy starts one."""
+        if self._charge is None:
+            return
+        self._charge(architecture, "forward", examples)
+        result: Any = forward.loss if forward.outputs is None else forward.outputs
+        if result.requires_grad:
+            result.register_hook(partial(self._on_backward, architecture, examples))
 
     def _on_backward(self, architecture: int, examples: int, _: Tensor) -> None:
         assert self._charge is not None
         self._charge(architecture, "backward", examples)
+
+
+def _tensors_of(x: Tensor, flat: FlatModule) -> dict[str, Tensor]:
+    """Return the tensors of the model ``x`` by name, as copies, which the module may change in place."""
+    tensors = {}
+    for name, values in flat.layout.split(x.to(flat.layout.dtype)).items():
+        if name in flat.changed_buffers:  # BatchNorm has no gradient for its statistics
+            tensors[name] = values.detach().clone()
+        else:
+            tensors[name] = values.clone()
+    return tensors
 
 
 def _gradient_of_sum(terms: Iterator[Tensor], x: Tensor) -> Tensor:
