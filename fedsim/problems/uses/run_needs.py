@@ -6,8 +6,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from fedsim.data.preprocessing.encoding import Encoding
+from fedsim.problems.held_objects import choose_client_tests, evaluation_of, options_of, set_options
 from fedsim.problems.options import GivenSplit
-from fedsim.problems.supervised import Supervised, choose_client_tests, evaluation_of, options_of, set_options
+from fedsim.problems.supervised import Supervised
 
 
 class RunNeeds(NamedTuple):

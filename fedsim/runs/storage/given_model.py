@@ -13,7 +13,8 @@ from fedsim.pool.base import Pool
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.architectures import each_model
 from fedsim.problems.base import Problem
-from fedsim.problems.supervised import Supervised, copy_check_of, gradients_of
+from fedsim.problems.held_objects import copy_check_of, gradients_of
+from fedsim.problems.supervised import Supervised
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_with
 from fedsim.problems.torch_modules.references import reachable
