@@ -89,6 +89,13 @@ def draw_ratios(ax: Axes, ranking: Ranking, baseline: str, looks: Looks, scale: 
         ax.locator_params(axis="x", nbins=4)
 
 
+def has_cut_interval(ax: Axes) -> bool:
+    """Return whether an interval that :func:`draw_ratios` has drawn reaches beyond the limits of the axis."""
+    left, right = ax.get_xlim()
+    ends = np.array([line.get_xdata() for line in ax.lines if line.get_gid() == "interval"])
+    return bool(((ends < left) | (ends > right)).any())
+
+
 def _emphasised(text: str, mark: str) -> str:
     """Return a text in bold or italics if LaTeX sets it, which ignores the properties of fonts."""
     command = {"best": "textbf", "tied": "textit"}.get(mark) if setting("text.usetex", False) else None

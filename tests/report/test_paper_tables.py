@@ -21,7 +21,7 @@ from fedsim.cli.main import main
 from fedsim.report import Report, make_report
 from fedsim.report.making import report_of_cases
 from fedsim.report.wording.paper import paper_tables
-from fedsim.report.writing.figures import cost_figure, ratio_figure, vary_figure
+from fedsim.report.writing.figures import comparison_figure, cost_figure, ratio_figure, vary_figure
 from fedsim.report.writing.latex import as_paper_latex
 from fedsim.report.writing.pair_files import ablation_csv
 from fedsim.runs.grouping.cases import Case, case_list
@@ -218,6 +218,22 @@ def test_the_ratios_are_ranked_with_intervals_and_a_miss_is_a_bound(groups):
     np.testing.assert_allclose(interval.get_xdata(), np.exp(stats.t.interval(0.95, 2, logs.mean(), stats.sem(logs))))
     assert interval.get_marker() == "|"
     assert ax.texts[-1].get_text() == f"< {stats.gmean(TIMES['slow']) / 100:.2f}\u00d7"
+
+
+@pytest.mark.parametrize(("times", "is_cut"), [([5.0, 60.0, 20.0], True), (TIMES["slow"], False)])
+def test_the_note_says_whether_an_interval_is_cut_off(groups, tmp_path, times, is_cut):
+    rival = []
+    for seed, time in enumerate(times):
+        table = {"accuracy": [0.1, 0.1, 0.9, 0.9], "time": [0.0, time - 0.01, time, 100.0]}
+        rival.append(fedsim.load(write_run(tmp_path / str(seed), seed=seed, table=table, time_limit=100)))
+    outcome = make_report({"fast": groups["fast"], "rival": rival}, target=0.75)._outcome
+    for figure in (ratio_figure([outcome]), comparison_figure(outcome, ["time", "ratios"], {}, None)):
+        ax = figure.axes[-1]
+        left, right = ax.get_xlim()
+        ends = np.concatenate([line.get_xdata() for line in ax.lines if line.get_gid() == "interval"])
+        assert ((ends < left) | (ends > right)).any() == is_cut
+        note = " ".join(figure.legends[0].get_title().get_text().split())
+        assert ("no end cap: the interval continues beyond the axis" in note) == is_cut
 
 
 def test_the_metric_is_drawn_against_the_setting_and_against_the_traffic(cases):

@@ -19,7 +19,16 @@ from fedsim.core.disk.outputs import is_output
 from fedsim.core.errors import ConfigError
 from fedsim.plots.bands import mean_and_band
 from fedsim.plots.curves import MAXIMUM_LEGEND, XAxis, draw_overview, overview_figure
-from fedsim.plots.estimates import Point, draw_points, draw_ratios, place_values, point_legend, ratio_rows, row_label
+from fedsim.plots.estimates import (
+    Point,
+    draw_points,
+    draw_ratios,
+    has_cut_interval,
+    place_values,
+    point_legend,
+    ratio_rows,
+    row_label,
+)
 from fedsim.plots.legends import explain, note_size
 from fedsim.plots.lines import Looks
 from fedsim.plots.options import CurveOptions, FigureOptions, StyleOptions
@@ -126,11 +135,12 @@ def comparison_figure(
         *panels, last = own_panels(ax, len(axes) + 1)
     handles, note = draw_overview(panels, *curves)
     _ratio_panel(last, outcome, looks)
+    key = _ratio_key([outcome]) + _cut_key([last])
     if ax is None:
-        explain(last, handles, f"Curves: {note or 'one seed'}. Bars: {_ratio_key([outcome])}.", True, looks.legend)
+        explain(last, handles, f"Curves: {note or 'one seed'}. Bars: {key}.", True, looks.legend)
     else:
         explain(panels[0], handles, note, False, looks.legend)
-        explain(last, [], _ratio_key([outcome]), False, looks.legend)
+        explain(last, [], key, False, looks.legend)
     return figure_of(last)
 
 
@@ -175,7 +185,7 @@ def ratio_figure(
     for panel, outcome in zip(panels, outcomes, strict=True):
         _ratio_panel(panel, outcome, looks)
     label_edges(panels)
-    explain(panels[-1], [], _ratio_key(outcomes), ax is None, looks.legend)
+    explain(panels[-1], [], _ratio_key(outcomes) + _cut_key(panels), ax is None, looks.legend)
     return figure
 
 
@@ -229,6 +239,13 @@ def _ratio_key(outcomes: Sequence[Outcome]) -> str:
     if any(each.estimates[label].bound for each in rankings for label in each.order):
         parts.append("arrow: a bound, because runs miss the target")
     return literal("; ".join(parts))
+
+
+def _cut_key(panels: Sequence[Axes]) -> str:
+    """Return the end of the key of panels of ratios, which is empty unless an interval is cut off."""
+    if any(has_cut_interval(panel) for panel in panels):
+        return "; no end cap: the interval continues beyond the axis"
+    return ""
 
 
 def vary_figure(outcomes: Sequence[Outcome], width: float | None = None, style: StyleOptions | None = None) -> Figure:
