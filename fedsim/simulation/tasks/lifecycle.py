@@ -887,6 +887,13 @@ class Lifecycle:
                 self.server_link.update_plan(task, self.sim.queue.now)
         return self._open.values()
 
+    def pending_error(self) -> TaskError | None:
+        """Return the error of a task whose training has failed and that is still open; None if there is none."""
+        for task in self._open.values():
+            if task.result is not None and task.result.error is not None:
+                return task.result.error
+        return None
+
     def bytes_moved(self) -> tuple[int, int]:
         """Return the bytes that all tasks have sent down and up so far, including parts of unfinished transfers."""
         down, up = self._closed_bytes

@@ -56,6 +56,13 @@ def test_dropped_failures_are_lost_before_the_upload_and_change_nothing_else(rul
     assert (again.dispatched.diff().dropna() >= failed.computed.iloc[0] - failed.dispatched.iloc[0]).all()
 
 
+def test_an_error_that_prevents_a_checkpoint_is_named_in_the_warning(tmp_path):
+    raising(Measured, "drop", out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(events=1))
+    (warning,) = [line for line in (tmp_path / "run/run.log").read_text().splitlines() if "cannot be saved" in line]
+    assert "Measured raised ZeroDivisionError: on purpose" in warning
+    assert "TaskError" not in warning
+
+
 def test_a_run_in_which_everybody_fails_ends():
     class Hopeless(fedsim.LocalSGD):
         def direction(self, ctx, x, batch):
