@@ -83,6 +83,9 @@ class ClientExamples:
     device_copies: DeviceExamples | None = None
     device: torch.device | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "training"}  # without the cache
+
     # ---- sets of examples ------------------------------------------------------------------------
 
     @property
