@@ -34,8 +34,8 @@ from fedsim.pool.user_modules import ModuleWantedError, pack_module
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of
 from fedsim.problems.gradients.copy_trial import REMEDY, ROUNDING, Trial, difference
-from fedsim.problems.held_objects import examples_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import examples_of
 from fedsim.problems.torch_modules.modules import global_hook_state
 from fedsim.problems.uses.copy_faults import fault_of_copies
 from fedsim.training.native import kernel_for

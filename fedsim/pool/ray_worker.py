@@ -30,8 +30,8 @@ from fedsim.pool.user_modules import DriversModules, ModuleWantedError
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.gradients.copy_trial import Trial, has_own_code
-from fedsim.problems.held_objects import evaluator_of, gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import evaluator_of, gradients_of
 from fedsim.problems.torch_modules.modules import set_global_hook_state
 from fedsim.problems.uses.copy_faults import trial_of
 from fedsim.training.backend import trainer_for

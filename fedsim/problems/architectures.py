@@ -22,7 +22,7 @@ from fedsim.problems.architecture_table import Architecture, ArchitectureTable
 from fedsim.problems.base import Problem, details_of
 
 if TYPE_CHECKING:
-    from fedsim.problems.narrowing import Narrowing
+    from fedsim.problems.gradients.narrowing import Narrowing
 
 PREFIX = "architecture"
 """With its number and an underscore, the beginning of the metrics of one architecture."""

@@ -36,10 +36,10 @@ from fedsim.problems.sharing import UNTRAINED, Sharing, warn_of_untrained
 if TYPE_CHECKING:
     from fedsim.problems.evaluating.evaluator import Assistance
     from fedsim.problems.evaluating.module_metrics import ModuleMetric
+    from fedsim.problems.gradients.narrowing import Narrowing
     from fedsim.problems.gradients.stackable import StackableModule
     from fedsim.problems.manual_layers.chains import Chain
     from fedsim.problems.manual_layers.layers import ManualLayer
-    from fedsim.problems.narrowing import Narrowing
     from fedsim.problems.scoring.predictors import Choices
     from fedsim.problems.thread_use import ThreadUse
 

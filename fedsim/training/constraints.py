@@ -16,8 +16,8 @@ from fedsim.core.vectors import same_values
 from fedsim.data.batching.batches import map_tensors
 from fedsim.problems import Problem
 from fedsim.problems.evaluating.evaluator import has_only_known_layers
-from fedsim.problems.held_objects import client_batch, gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import client_batch, gradients_of
 from fedsim.problems.torch_modules.modules import global_hooks, has_gradient_hooks
 
 _FIRST = torch.zeros(1, dtype=torch.int64)

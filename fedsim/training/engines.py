@@ -25,7 +25,7 @@ from fedsim.core.tensors.gpu import without_tf32
 from fedsim.core.tensors.gpu_errors import is_gpu_failure
 from fedsim.core.vectors import ALIGNED, aligned_stack
 from fedsim.optimizers import LayerInputs
-from fedsim.problems.gradients.device_examples import DeviceExamples, rows_on
+from fedsim.problems.examples.device_examples import DeviceExamples, rows_on
 from fedsim.problems.gradients.stackable import StackableModule
 from fedsim.problems.manual_layers.chains import Chain
 from fedsim.problems.torch_modules.modules import computing_in, copy_to_device

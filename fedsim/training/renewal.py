@@ -11,8 +11,8 @@ from fedsim.client import LocalSGD
 from fedsim.core.process.settings import process_settings
 from fedsim.problems import Problem
 from fedsim.problems.gradients.thread_copies import Snapshot
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.modules import global_hooks
 from fedsim.problems.uses.trainer_copies import sharing_examples
 from fedsim.training.interfaces import Trainer

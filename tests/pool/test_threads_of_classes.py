@@ -29,8 +29,8 @@ from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.tensors.thread_generator import can_have_own_generator, own_generator
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.side_effects import side_effect_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff

@@ -20,8 +20,8 @@ from fedsim.data.partitions import Dirichlet, Iid, LabelTable, Partition, Sample
 from fedsim.problems import Problem, ScheduleOnly
 from fedsim.problems.classification import Classification
 from fedsim.problems.convex import Quadratic
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.models import CharLstm, Cnn, Logistic, Mlp, ResNet20
+from fedsim.problems.supervised_state.held_objects import gradients_of
 
 CONF = ROOT / "conf"
 

@@ -20,6 +20,8 @@ def test_no_file_imports_itself_through_others() -> None:
     import grimp
 
     graph = grimp.build_graph("fedsim")
+    for each in graph.find_children("fedsim.problems.supervised_state"):  # they name their class in annotations
+        graph.remove_import(importer=each, imported="fedsim.problems.supervised")
     for module in sorted(graph.modules - {"fedsim"}):  # which names all public modules for type checkers
         for imported in graph.find_modules_directly_imported_by(module) - {"fedsim"}:
             assert not graph.chain_exists(importer=imported, imported=module), f"{module} and {imported}"

@@ -27,8 +27,8 @@ from fedsim.devices.network import ConstantNetwork
 from fedsim.optimizers import AdamW
 from fedsim.pool import InlinePool
 from fedsim.problems.base import details_of
+from fedsim.problems.gradients.narrowing import Narrowing
 from fedsim.problems.models import LeNet, Mlp, ResNet18Gn
-from fedsim.problems.narrowing import Narrowing
 from fedsim.problems.uses.trainer_copies import narrow_problem
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.heterofl import FederatedDropout, FedRolex, HeteroFL

@@ -46,7 +46,7 @@ from fedsim.optimizers import (
     UpdateNorms,
 )
 from fedsim.pool import InlinePool
-from fedsim.problems.held_objects import gradients_of
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.strategies.afa import AfaCd
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedavg_m import FedAvgMomentum

@@ -25,7 +25,7 @@ from fedsim.optimizers import AdamW
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
 from fedsim.pool.transport import pack_with_code, unpack_with_code
-from fedsim.problems.held_objects import model_of
+from fedsim.problems.supervised_state.held_objects import model_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training import TaskInput
 from fedsim.training.backend import _vmapped

@@ -25,8 +25,8 @@ from fedsim.data.partitions import DisjointSpread
 from fedsim.data.preprocessing.encoding import SCALED_ROWS, Encoding
 from fedsim.flower.checks.site_checks import check_units, may_share, named_misfits, without_values
 from fedsim.problems.examples.client_split import HELD_OUT_PARTS, ClientSplit
-from fedsim.problems.held_objects import examples_of, set_examples
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import examples_of, set_examples
 from fedsim.runs.preparation.example_files import read_examples
 
 

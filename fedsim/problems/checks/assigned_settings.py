@@ -7,7 +7,7 @@ from typing import Any, Protocol
 from fedsim.core.errors import ConfigError
 from fedsim.core.user_code.introspection import is_fedsim
 from fedsim.problems.examples.held_out import HoldOutSettings
-from fedsim.problems.options import PreparationOptions
+from fedsim.problems.given.options import PreparationOptions
 from fedsim.problems.scoring.label_settings import LabelSettings
 
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")

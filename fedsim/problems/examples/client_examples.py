@@ -24,8 +24,8 @@ from fedsim.problems.evaluating.at_clients import EvaluatedPart
 from fedsim.problems.evaluating.evaluation_batches import READ_AT_ONCE, pads_without_mask
 from fedsim.problems.evaluating.example_sets import ExampleSet, InMainMemory, Pair, example_set
 from fedsim.problems.examples.client_split import ClientSplit
+from fedsim.problems.examples.device_examples import DeviceExamples
 from fedsim.problems.examples.relabelling import Relabelling, relabelling_of
-from fedsim.problems.gradients.device_examples import DeviceExamples
 from fedsim.problems.scoring.measures import HALF_PRECISION, has_ignored
 from fedsim.problems.torch_modules.calls import ModuleCall
 

@@ -14,9 +14,9 @@ from fedsim.data.sites import Sites
 from fedsim.data.summary import listed
 from fedsim.problems.examples.client_examples import UNSET, ClientExamples
 from fedsim.problems.examples.held_out import HoldOutSettings, client_shares
+from fedsim.problems.given.options import PreparationOptions
+from fedsim.problems.given.origins import are_users_arrays, is_users_model
 from fedsim.problems.labelled import DataUse
-from fedsim.problems.options import PreparationOptions
-from fedsim.problems.origins import are_users_arrays, is_users_model
 
 _SCALED = {"images": "each channel", "bytes": "each channel", "features": "each feature", "all": "all values"}
 

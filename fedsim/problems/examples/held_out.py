@@ -24,7 +24,7 @@ from fedsim.data.splitting.holding_out import Ties
 from fedsim.problems.examples.client_examples import ClientExamples
 from fedsim.problems.examples.client_split import ClientSplit, SampledClientSplit, TiedClientSplit
 from fedsim.problems.examples.server_rows import split_off_server
-from fedsim.problems.options import PreparationOptions
+from fedsim.problems.given.options import PreparationOptions
 
 SPLIT_SEED = "split_seed"
 """Key of a manifest, and of what nodes get with the encoding: the seed of a ``GivenSplit``."""

@@ -17,8 +17,8 @@ from fedsim.problems.flops.lengths import FEW, Lengths, LengthSample, source
 from fedsim.problems.flops.operations import Uncounted, counting
 from fedsim.problems.flops.outputs import counting_outputs
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.modules import copy_module
 
 

@@ -16,8 +16,8 @@ from fedsim.core.user_code.introspection import attributes_of, is_users
 from fedsim.data.batching.batches import Inputs, plain
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
-from fedsim.problems.held_objects import examples_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import examples_of
 
 MEASURED = 1024
 """The largest number of examples whose lengths are read, of all data and of each client."""

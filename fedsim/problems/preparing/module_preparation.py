@@ -21,13 +21,13 @@ from fedsim.problems.checks.trial_traces import undo_trials
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit, try_evaluation
 from fedsim.problems.evaluating.evaluator import ForwardCost, forward_cost
 from fedsim.problems.evaluating.problem_evaluation import ProblemEvaluation
+from fedsim.problems.given.options import PreparationOptions
+from fedsim.problems.given.origins import is_users_model
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.prepared_model import PreparedModel
 from fedsim.problems.models import Model
-from fedsim.problems.options import PreparationOptions
-from fedsim.problems.origins import is_users_model
 from fedsim.problems.preparing.model_settings import ModelSettings, output_count
 from fedsim.problems.preparing.module_trial import TriedModule
 from fedsim.problems.torch_modules.calls import TrialError

@@ -16,9 +16,9 @@ from fedsim.problems.checks.form_choice import FormChoice
 from fedsim.problems.checks.further_outputs import check_output_count, check_renumbering
 from fedsim.problems.checks.leak_trials import check_averaged_buffer, naming_leaks
 from fedsim.problems.checks.module_mistakes import warn_of_training_step
+from fedsim.problems.given.options import PreparationOptions
+from fedsim.problems.given.origins import is_users_model
 from fedsim.problems.gradients.batch import Batch
-from fedsim.problems.options import PreparationOptions
-from fedsim.problems.origins import is_users_model
 from fedsim.problems.preparing.model_settings import ModelSettings, output_count
 from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
 from fedsim.problems.scoring.measures import Measure

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from fedsim.core.errors import ConfigError
 from fedsim.data.dataset import Dataset
 from fedsim.data.loading import unscaled_data
-from fedsim.problems.options import ConvertedData
-from fedsim.problems.origins import is_users_model
+from fedsim.problems.given.options import ConvertedData
+from fedsim.problems.given.origins import is_users_model
 from fedsim.problems.scoring.label_settings import LabelSettings
 from fedsim.problems.torch_modules.calls import TrialError
 

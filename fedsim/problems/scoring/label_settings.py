@@ -9,7 +9,7 @@ from fedsim.data.array_rows import may_fit_rows
 from fedsim.data.dataset import Dataset
 from fedsim.data.preprocessing.encoding import Encoding
 from fedsim.data.preprocessing.fitting import FIT
-from fedsim.problems.origins import has_model_of_rows, is_users_model
+from fedsim.problems.given.origins import has_model_of_rows, is_users_model
 from fedsim.problems.scoring.measures import Measure, MeasureFunction
 
 

@@ -26,10 +26,10 @@ from fedsim.data.batching.batches import copied
 from fedsim.problems.base import Problem
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import aligned_vector
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.sharing import PREVIOUS
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import evaluation_mode
 from fedsim.problems.uses.counted_models import CountedModel

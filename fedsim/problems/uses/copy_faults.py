@@ -5,8 +5,8 @@ from __future__ import annotations
 from fedsim.problems.base import Problem
 from fedsim.problems.evaluating.measuring import load_model
 from fedsim.problems.gradients.copy_trial import Through, Trial, trial
-from fedsim.problems.held_objects import copy_check_of, gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import copy_check_of, gradients_of
 
 
 def fault_of_copies(problem: Problem, through: Through | None = None) -> str:

@@ -22,8 +22,8 @@ from fedsim.problems.evaluating.example_sets import Batching
 from fedsim.problems.evaluating.measuring import within_memory
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.head import head_names
-from fedsim.problems.held_objects import client_batch, evaluator_of, gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import client_batch, evaluator_of, gradients_of
 from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
 from fedsim.problems.torch_modules.modules import evaluation_mode
 from fedsim.problems.torch_modules.scripted import is_scripted

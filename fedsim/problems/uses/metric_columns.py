@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from fedsim.core.records.directions import direction
 from fedsim.problems.base import Problem
-from fedsim.problems.held_objects import evaluation_of, set_evaluation
 from fedsim.problems.supervised import Supervised
-from fedsim.problems.target_metric import renew_target, stated_directions
+from fedsim.problems.supervised_state.held_objects import evaluation_of, set_evaluation
+from fedsim.problems.supervised_state.target_metric import renew_target, stated_directions
 
 
 def metric_columns(problem: Supervised) -> list[str]:

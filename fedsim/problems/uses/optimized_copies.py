@@ -12,8 +12,8 @@ from fedsim.core.errors import ConfigError
 from fedsim.optimizers.from_torch import TorchOptimizer, try_steps
 from fedsim.problems.architectures import each_model
 from fedsim.problems.base import Problem
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_marks, copy_with
 

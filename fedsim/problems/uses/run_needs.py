@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from fedsim.data.preprocessing.encoding import Encoding
-from fedsim.problems.held_objects import choose_client_tests, evaluation_of, options_of, set_options
-from fedsim.problems.options import GivenSplit
+from fedsim.problems.given.options import GivenSplit
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import choose_client_tests, evaluation_of, options_of, set_options
 
 
 class RunNeeds(NamedTuple):

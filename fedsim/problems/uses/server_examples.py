@@ -23,8 +23,8 @@ from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY
 from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.loss_of_batches import LossOfBatches
-from fedsim.problems.held_objects import evaluator_of, examples_of, gradients_of, options_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import evaluator_of, examples_of, gradients_of, options_of
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.modules import copy_with, has_gradient_hooks
 from fedsim.problems.uses.copy_faults import fault_of_copies

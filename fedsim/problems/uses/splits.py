@@ -6,9 +6,9 @@ from typing import Any
 
 from fedsim.problems.base import Problem
 from fedsim.problems.examples.held_out import BY_EXAMPLE, SPLIT_SEED
-from fedsim.problems.held_objects import examples_of, options_of
 from fedsim.problems.labelled import data_facts
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import examples_of, options_of
 
 
 def split_seed(problem: Problem) -> int | None:

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from fedsim.data.batching.augmentation import augmented_together
 from fedsim.problems.evaluating.example_sets import Pair
 from fedsim.problems.examples.client_examples import AUGMENT_KEY
-from fedsim.problems.held_objects import client_batch, examples_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import client_batch, examples_of
 
 
 class WantedBatch(NamedTuple):

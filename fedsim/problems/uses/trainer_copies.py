@@ -11,10 +11,17 @@ from fedsim.client import LocalSGD
 from fedsim.problems.architectures import with_architecture
 from fedsim.problems.base import Problem, details_of
 from fedsim.problems.evaluating.evaluator import Assistance
-from fedsim.problems.gradients.device_examples import DeviceExamples
-from fedsim.problems.held_objects import evaluation_of, examples_of, model_of, set_evaluation, set_examples, set_model
+from fedsim.problems.examples.device_examples import DeviceExamples
 from fedsim.problems.sharing import Sharing
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import (
+    evaluation_of,
+    examples_of,
+    model_of,
+    set_evaluation,
+    set_examples,
+    set_model,
+)
 from fedsim.problems.thread_use import ThreadUse
 
 

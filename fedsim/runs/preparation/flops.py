@@ -19,8 +19,8 @@ from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of, trains_part, with_architecture
 from fedsim.problems.flops.counter import FlopCounter, OutputCounter, PassFlops
 from fedsim.problems.flops.lengths import Lengths
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.uses.trainer_copies import problem_of_job
 from fedsim.runs.loading import load
 from fedsim.simulation.engine import Simulation

@@ -17,10 +17,10 @@ from fedsim.pool import Pool
 from fedsim.problems import LabelledProblem, Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.checks.further_outputs import numbered_as
-from fedsim.problems.held_objects import gradients_of
+from fedsim.problems.given.options import GivenSplit
 from fedsim.problems.labelled import set_sorts_names
-from fedsim.problems.options import GivenSplit
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.uses.optimized_copies import try_optimizer
 from fedsim.problems.uses.run_needs import Arithmetic, RunNeeds, keep_split, take_needs
 from fedsim.problems.uses.splits import split_seed

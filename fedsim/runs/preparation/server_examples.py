@@ -19,8 +19,8 @@ from fedsim.data.tables.reading.folders import find_files
 from fedsim.problems.architectures import each_model
 from fedsim.problems.evaluating.example_sets import ExampleSet, example_set
 from fedsim.problems.flops.counter import FlopCounter, PassFlops
-from fedsim.problems.held_objects import evaluator_of, examples_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import evaluator_of, examples_of
 from fedsim.problems.uses.server_examples import Charge, ExamplesAtServer, server_share, server_source
 from fedsim.runs.preparation.example_files import read_examples
 from fedsim.runs.provenance.record import source_settings

@@ -14,8 +14,8 @@ from fedsim.core.records.release_keys import DRAWN_NUMBERS, UNSOUND
 from fedsim.core.settings.arguments import settings_of
 from fedsim.data.tables.settings import as_list
 from fedsim.problems.examples.held_out import BY_EXAMPLE, SPLIT_SEED
+from fedsim.problems.given.options import GivenSplit
 from fedsim.problems.labelled import LabelledProblem, data_facts
-from fedsim.problems.options import GivenSplit
 from fedsim.problems.supervised import Supervised
 from fedsim.runs.loading import load
 from fedsim.runs.meanings import TEST_CAVEAT, is_evaluated_at_sites

@@ -21,10 +21,10 @@ from fedsim.problems.evaluating.row_groups import (
     jackknife_parts,
     measure_rows,
 )
-from fedsim.problems.held_objects import evaluator_of
 from fedsim.problems.labelled import LabelledProblem
 from fedsim.problems.scoring.metrics import METRICS, OF_POSITIVE_CLASS, brier_score
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import evaluator_of
 from fedsim.problems.uses.metric_columns import metric_columns
 from fedsim.simulation.engine import Simulation
 from fedsim.simulation.evaluating.personal_measure import clients_and_models, has_private_parameters, own_models

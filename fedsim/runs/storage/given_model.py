@@ -14,8 +14,8 @@ from fedsim.pool.base import Pool
 from fedsim.pool.inline import InlinePool
 from fedsim.problems.architectures import each_model
 from fedsim.problems.base import Problem
-from fedsim.problems.held_objects import copy_check_of, gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import copy_check_of, gradients_of
 from fedsim.problems.torch_modules.frozen import shared_weights
 from fedsim.problems.torch_modules.modules import copy_with
 

@@ -26,7 +26,7 @@ from fedsim.problems.sharing import PRIVATE
 from fedsim.simulation.state.run_state import RunState
 
 if TYPE_CHECKING:
-    from fedsim.problems.narrowing import Narrowing
+    from fedsim.problems.gradients.narrowing import Narrowing
 
 HELD = "held"
 """Name of the mask ``[d]`` in the update of a narrow task."""

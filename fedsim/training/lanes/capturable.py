@@ -10,9 +10,9 @@ from torch import nn
 from fedsim.client import LocalSGD
 from fedsim.core.tensors import cuda_graphs
 from fedsim.core.tensors.gpu import GpuFlags
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.step import StepProblem
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.modules import global_hooks
 from fedsim.problems.torch_modules.shared_values import shared_value_read_by
 from fedsim.problems.torch_modules.side_effects import side_effect_of

@@ -16,8 +16,8 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.gpu import GpuFlags
 from fedsim.core.tensors.gpu_errors import is_gpu_full, is_rejection
 from fedsim.problems.gradients.thread_copies import is_outdated
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.uses.step_batches import StepBatches, WantedBatch
 from fedsim.training.batches import StackBatches
 from fedsim.training.contexts import StackContext

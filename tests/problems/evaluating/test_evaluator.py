@@ -16,9 +16,9 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
 from fedsim.pool import InlinePool
 from fedsim.problems.evaluating.evaluator import CACHED_BYTES
-from fedsim.problems.held_objects import evaluator_of
 from fedsim.problems.huggingface import HuggingFace
 from fedsim.problems.models import Cnn, LeNet
+from fedsim.problems.supervised_state.held_objects import evaluator_of
 
 
 def batches_of(problem: fedsim.Classification) -> Any:

@@ -29,7 +29,7 @@ from fedsim.devices.device_classes import DeviceCompute
 from fedsim.local_rules.sam import SAM
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
-from fedsim.problems.held_objects import model_of
+from fedsim.problems.supervised_state.held_objects import model_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.moon import Moon

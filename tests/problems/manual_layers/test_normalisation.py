@@ -24,10 +24,10 @@ from fedsim.data.partitions import Natural
 from fedsim.local_rules import SAM
 from fedsim.pool import InlinePool
 from fedsim.problems.gradients.flat_module import FlatModule
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.manual_layers.conversion import manual_layers
 from fedsim.problems.manual_layers.layers import GradientWriter, to_channels_last, with_running_statistics
 from fedsim.problems.preparing import fast_paths
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedbuff import FedBuff
 from fedsim.strategies.heterofl import HeteroFL

@@ -17,8 +17,8 @@ from torch.nn import functional
 import fedsim
 from fedsim.core.randomness import Randomness, torch_seeded
 from fedsim.problems.classification import Classification
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.manual_layers import tracing
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.training.backend import trainer_for
 

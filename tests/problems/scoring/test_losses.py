@@ -20,11 +20,11 @@ from fedsim.core.randomness import Randomness
 from fedsim.core.records.directions import direction
 from fedsim.data import Dataset, Iid
 from fedsim.pool import InlinePool
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.models import Logistic, Mlp
 from fedsim.problems.scoring.measures import Measure, finished, measure_batches
 from fedsim.problems.scoring.metrics import METRICS, metrics_of
 from fedsim.problems.supervised import Supervised
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.torch_modules.calls import PLAIN
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.scaffold import Scaffold

@@ -17,8 +17,8 @@ import fedsim
 from fedsim.core.errors import ConfigError
 from fedsim.core.randomness import Randomness
 from fedsim.data import Dataset, Iid
-from fedsim.problems.held_objects import gradients_of
 from fedsim.problems.models import Logistic
+from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.strategies.fedavg import FedAvg
 
 

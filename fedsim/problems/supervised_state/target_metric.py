@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fedsim.problems.held_objects import (
+from fedsim.problems.supervised_state.held_objects import (
     evaluation_of,
     options_of,
     set_evaluation,

@@ -19,7 +19,10 @@ from fedsim.problems.architectures import each_model
 from fedsim.problems.base import BatchStatistics, Details, JointLoss, Problem
 from fedsim.problems.checks.batch_statistics import batch_statistics
 from fedsim.problems.evaluating.measured_statistics import sampled_batches, with_measured_statistics
-from fedsim.problems.held_objects import (
+from fedsim.problems.gradients.narrowing import Narrowing
+from fedsim.problems.labelled import CLIENTS_AT_ONCE
+from fedsim.problems.scoring.survival import INSTEAD_OF_COX
+from fedsim.problems.supervised_state.held_objects import (
     architectures_table,
     copy_check_of,
     evaluation_of,
@@ -32,9 +35,6 @@ from fedsim.problems.held_objects import (
     set_evaluation,
     set_model,
 )
-from fedsim.problems.labelled import CLIENTS_AT_ONCE
-from fedsim.problems.narrowing import Narrowing
-from fedsim.problems.scoring.survival import INSTEAD_OF_COX
 from fedsim.problems.torch_modules.frozen import frozen_parameters
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import Any
 from fedsim.problems.architecture_table import ArchitectureTable
 from fedsim.problems.evaluating.problem_evaluation import ProblemEvaluation
 from fedsim.problems.examples.client_examples import UNSET, ClientExamples
+from fedsim.problems.given.options import PreparationOptions
 from fedsim.problems.gradients.prepared_model import PreparedModel
-from fedsim.problems.options import PreparationOptions
 
 
 def hashed_state(

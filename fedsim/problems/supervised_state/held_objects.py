@@ -20,9 +20,9 @@ from fedsim.problems.evaluating.measuring import Evaluator
 from fedsim.problems.evaluating.problem_evaluation import ProblemEvaluation
 from fedsim.problems.examples import held_out
 from fedsim.problems.examples.client_examples import ClientExamples
+from fedsim.problems.given.options import PreparationOptions
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.prepared_model import PreparedModel
-from fedsim.problems.options import PreparationOptions
 
 if TYPE_CHECKING:
     from fedsim.problems.supervised import Supervised

@@ -23,8 +23,17 @@ from fedsim.problems.checks.further_outputs import FurtherOutputsError, numbered
 from fedsim.problems.evaluating.problem_evaluation import monitored
 from fedsim.problems.examples import held_out
 from fedsim.problems.examples.data_use import conversions
+from fedsim.problems.given.origins import is_users_model
 from fedsim.problems.gradients.channels_last import use_channels_last
-from fedsim.problems.held_objects import (
+from fedsim.problems.labelled import data_facts
+from fedsim.problems.models import Architectures
+from fedsim.problems.preparing import fast_paths, joined_models
+from fedsim.problems.preparing.data_fitting import fit_data, with_label_fit
+from fedsim.problems.preparing.interface import interface_of
+from fedsim.problems.preparing.model_division import divide_model
+from fedsim.problems.preparing.model_settings import output_count
+from fedsim.problems.preparing.module_preparation import PreparedModule, prepare_module, with_module
+from fedsim.problems.supervised_state.held_objects import (
     GRADIENT_METHODS,
     choose_client_tests,
     copy_check_of,
@@ -41,16 +50,7 @@ from fedsim.problems.held_objects import (
     set_gradients,
     set_model,
 )
-from fedsim.problems.labelled import data_facts
-from fedsim.problems.models import Architectures
-from fedsim.problems.origins import is_users_model
-from fedsim.problems.preparing import fast_paths, joined_models
-from fedsim.problems.preparing.data_fitting import fit_data, with_label_fit
-from fedsim.problems.preparing.interface import interface_of
-from fedsim.problems.preparing.model_division import divide_model
-from fedsim.problems.preparing.model_settings import output_count
-from fedsim.problems.preparing.module_preparation import PreparedModule, prepare_module, with_module
-from fedsim.problems.target_metric import renew_target
+from fedsim.problems.supervised_state.target_metric import renew_target
 from fedsim.problems.torch_modules.calls import OR_STEP, TrialError
 from fedsim.problems.torch_modules.modules import in_main_memory
 

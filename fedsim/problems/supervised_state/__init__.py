@@ -1,0 +1,1 @@
+"""Prepares, hands out and hashes the objects that a supervised problem holds."""
