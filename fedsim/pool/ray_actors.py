@@ -34,8 +34,6 @@ from fedsim.pool.user_modules import ModuleWantedError, pack_module
 from fedsim.problems import Problem
 from fedsim.problems.architectures import architectures_of
 from fedsim.problems.gradients.copy_trial import REMEDY, ROUNDING, Trial, difference
-from fedsim.problems.supervised import Supervised
-from fedsim.problems.supervised_state.held_objects import examples_of
 from fedsim.problems.torch_modules.modules import global_hook_state
 from fedsim.problems.uses.copy_faults import fault_of_copies
 from fedsim.training.native import kernel_for
@@ -134,8 +132,7 @@ class Actors:
         """
         # All workers use the driver's kernel. Only with `mixed`, "auto" is resolved by each worker.
         kernel = self._kernel if self._mixed else kernel_for(self._kernel)
-        holder = examples_of(problem) if isinstance(problem, Supervised) else problem
-        found = ((vars(problem) | vars(holder)).get(name) for name in EXAMPLES)
+        found = (vars(problem).get(name) for name in EXAMPLES)
         data = [each for each in found if type(each) is Tensor and each.nbytes >= STORED_BYTES]
         arguments = problem, dict(jobs), randomness, self._device, kernel, global_hook_state(), self._flags
         self._packed = pack_with_code(arguments, data), data

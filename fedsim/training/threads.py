@@ -19,7 +19,7 @@ from functools import partial
 from itertools import chain
 from pathlib import PurePath
 from types import NoneType
-from typing import Any
+from typing import cast
 
 import numpy as np
 import torch
@@ -45,6 +45,7 @@ from fedsim.optimizers import TorchOptimizer
 from fedsim.problems import Problem
 from fedsim.problems.architectures import each_model
 from fedsim.problems.gradients.copy_trial import difference
+from fedsim.problems.supervised import Supervised
 from fedsim.problems.uses.copy_faults import fault_of_copies, trial_of
 from fedsim.problems.uses.trainer_copies import thread_use_of
 from fedsim.training.by_job import TrainerByJob
@@ -216,7 +217,7 @@ class ThreadedTrainer(Trainer):
         # A TrainerByJob trains copies on any thread, so these have been checked.
         if isinstance(self._trainers[0], GroupTrainer) and (fault := fault_of_copies(self._problem)):
             self._keep_to_one_thread(fault)
-        elif self._use.doubt and not _draws_alike(self._copy):
+        elif self._use.doubt and not _draws_alike(cast(Supervised, self._copy)):
             self._keep_to_one_thread(_NEEDS_GLOBAL)
 
     def _in_threads(self, group: Sequence[TaskInput], count: int) -> list[TaskResult] | None:
@@ -289,7 +290,7 @@ def _train_share(
         BACKWARD_DRAWS.reset(token)
 
 
-def _draws_alike(problem: Any) -> bool:
+def _draws_alike(problem: Supervised) -> bool:
     """Return whether a gradient draws the same numbers from a thread's generator as from the global one.
 
     It does not if code saves and restores torch's generator, which leaves no trace in it.

@@ -91,7 +91,7 @@ def test_a_subclass_may_give_the_examples_defaults() -> None:
         train_x = spread = None
 
     one, other = (kind((X, Y), Net, Iid()) for kind in (WithDefaults, fedsim.Classification))
-    assert one.train_x is WithDefaults.spread is None
+    assert one.train_x is vars(WithDefaults)["spread"] is None
     for each in one, other:
         each.prepare(2, Randomness(0))
     assert torch.equal(one.train_x, other.train_x)

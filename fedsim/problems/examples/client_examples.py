@@ -42,12 +42,15 @@ class _Unset(Enum):
 UNSET: Any = _Unset.UNSET
 """The value of a field that the preparation has not set yet."""
 
+PUBLIC_FIELDS = ("train_x", "train_y", "val_x", "val_y", "test_x", "test_y", "distributed_rows", "val_rows", "spread")
+"""The fields of :class:`ClientExamples` that are also attributes of the problem, which users may read and assign."""
+
 
 @dataclass(frozen=True, eq=False)
 class ClientExamples:
     """All examples of a problem. The training examples are stored once, and a client has some of their rows.
 
-    The first nine fields are the attributes of :class:`~fedsim.problems.supervised.Supervised` with the same names.
+    :class:`~fedsim.problems.supervised.Supervised` describes the ``PUBLIC_FIELDS``.
 
     Attributes:
         split: which of its examples each client holds out.

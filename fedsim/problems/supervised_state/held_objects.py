@@ -19,7 +19,7 @@ from fedsim.problems.evaluating.example_sets import SomeRows
 from fedsim.problems.evaluating.measuring import Evaluator
 from fedsim.problems.evaluating.problem_evaluation import ProblemEvaluation
 from fedsim.problems.examples import held_out
-from fedsim.problems.examples.client_examples import ClientExamples
+from fedsim.problems.examples.client_examples import PUBLIC_FIELDS, UNSET, ClientExamples
 from fedsim.problems.given.options import PreparationOptions
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.prepared_model import PreparedModel
@@ -80,6 +80,10 @@ def set_architectures(problem: Supervised, table: ArchitectureTable) -> None:
 def set_examples(problem: Supervised, examples: ClientExamples) -> None:
     """Replace the examples of a problem, and drop those that it has kept of the last client."""
     problem._fedsim_examples = examples
+    for name in PUBLIC_FIELDS:
+        value = getattr(examples, name)
+        if value is not UNSET:
+            vars(problem)[name] = value
     problem._last_rows = problem._last_examples = None
 
 
