@@ -19,7 +19,7 @@ from fedsim.core.randomness import Randomness
 from fedsim.data.partitions import Iid
 from fedsim.pool.ray_worker import Worker
 from fedsim.pool.transport import pack, pack_with_code, unpack
-from fedsim.problems.gradients import device_examples
+from fedsim.problems.examples import device_examples
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.feddf import FedDF
 from fedsim.strategies.heterofl import HeteroFL
