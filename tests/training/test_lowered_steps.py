@@ -82,7 +82,9 @@ def test_the_shortened_tasks_of_an_estimate_do_not_count_as_raised(monkeypatch):
             ctx.steps = 30
 
     monkeypatch.setattr("fedsim.runs.estimates.step_times.StepTimes.share_of", lambda *_: 0.1)
-    fedsim.simulate(FedAvg(Fixed(steps=40)), fedsim.Quadratic(), stop=fedsim.Stop(rounds=2), clients=2, estimate=True)
+    stop = fedsim.Stop(rounds=2)
+    estimate = fedsim.simulate(FedAvg(Fixed(steps=40)), fedsim.Quadratic(), stop=stop, clients=2, estimate=True)
+    assert estimate.seconds > 0
 
 
 def test_a_step_that_has_begun_counts():

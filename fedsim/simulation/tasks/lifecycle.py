@@ -48,7 +48,6 @@ for a rare feature before they call its method, also where that method could mak
 
 from __future__ import annotations
 
-import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -63,7 +62,7 @@ from fedsim.aggregation import Mean
 from fedsim.client import TensorSpec
 from fedsim.communication import Channel
 from fedsim.communication.privacy import PrivateMean
-from fedsim.core.errors import ConfigError, SimulationError, TaskError, with_place
+from fedsim.core.errors import ConfigError, SimulationError, TaskError
 from fedsim.core.event_queue import NS, Phase, to_ns
 from fedsim.core.process import HeapGaps
 from fedsim.core.randomness import needs_seeding
@@ -88,6 +87,7 @@ from fedsim.simulation.state.live_tasks import (
     whole_numbers,
 )
 from fedsim.simulation.state.run_state import ClientStates, weakly
+from fedsim.simulation.tasks.failures import DroppedTaskError, end_run, error_to_keep
 from fedsim.simulation.tasks.handover import Handover
 from fedsim.simulation.tasks.large_models import large_bytes
 from fedsim.simulation.tasks.server_queue import ServerQueue
@@ -394,7 +394,7 @@ class Lifecycle:
 
     # ---- training --------------------------------------------------------------------------------------
     #
-    # Whatever the virtual time, a running task is in one of four stages of its real training:
+    # The real training does not follow the virtual time. A running task is in one of four stages:
     #
     #     stage          task.input   task.result   in `_handover.waiting`
     #     waiting        yes          no            yes
@@ -456,7 +456,7 @@ class Lifecycle:
         if self._copies_updates:
             result.payload = {name: each.clone() for name, each in result.payload.items()}
         if result.error is not None:
-            self._errors[task.id] = result.error
+            result.error = self._errors[task.id] = error_to_keep(self.sim, result.error)
         if result.warning:
             self.sim.announce(result.warning, TWO_FORMS)
         for case in result.special_cases:
@@ -642,16 +642,10 @@ class Lifecycle:
 
     def _fail(self, task: LiveTask, error: TaskError) -> None:
         """End the run because client code raised an error, or only lose the task, depending on ``faults.on_error``."""
-        if error.unfrozen is not None:
-            raise error.unfrozen
-        text = f"{type(self.sim.strategy).__name__}: {error}"
-        if error.fatal or self.sim.system.faults.on_error == "fail":
-            shown = copy.copy(error)  # `release` takes the cause from the original
-            shown.__cause__ = error.__cause__
-            raise TaskError(text, task.id) from shown
-        self.sim.warn(with_place(f"a task is lost, {text}", error), "client code that raised")
+        if not isinstance(error, DroppedTaskError):
+            end_run(self.sim, error, task.id)
+        self.sim.warn(str(error), "client code that raised")
         self._errors.pop(task.id, None)
-        error.__cause__ = None  # its traceback would keep the tensors of all tasks that were trained together
         task.stops_at = task.uploads_at  # the client trains to the end, but uploads nothing
         task.why_lost = "failed"
         self.lose(task)
@@ -996,9 +990,9 @@ class Lifecycle:
         return self._open.values()
 
     def pending_error(self) -> TaskError | None:
-        """Return the error of a task whose training has failed and that is still open; None if there is none."""
+        """Return the error with which an open task will end the run; None if there is none."""
         for task in self._open.values():
-            if task.result is not None and task.result.error is not None:
+            if task.result is not None and not isinstance(task.result.error, DroppedTaskError | None):
                 return task.result.error
         return None
 

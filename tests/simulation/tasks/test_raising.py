@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
+from support import StopAfter, StoppedError, hashes
 
 import fedsim
 from fedsim.devices import Faults, compute, network
@@ -56,8 +59,27 @@ def test_dropped_failures_are_lost_before_the_upload_and_change_nothing_else(rul
     assert (again.dispatched.diff().dropna() >= failed.computed.iloc[0] - failed.dispatched.iloc[0]).all()
 
 
-def test_an_error_that_prevents_a_checkpoint_is_named_in_the_warning(tmp_path):
-    raising(Measured, "drop", out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(events=1))
+@pytest.mark.parametrize("rule", [Raising, Measured])
+@pytest.mark.parametrize("instants", [1, 2, 3, 6, 11])
+def test_a_run_with_dropped_failures_is_resumed_to_the_same_results_and_warnings(rule, instants, tmp_path):
+    whole = raising(rule, "drop", out=tmp_path / "whole")
+    saved = {"out": tmp_path / "parts", "checkpoint": fedsim.CheckpointSchedule(events=1)}
+    with pytest.raises(StoppedError):
+        raising(rule, "drop", **saved, observer=StopAfter(instants))
+    resumed = raising(rule, "drop", **saved, resume=True)
+    assert hashes(resumed) == hashes(whole)
+    assert "run resumed at" in (tmp_path / "parts/run.log").read_text()
+    assert warnings_of(resumed) == warnings_of(whole)
+    assert any(line.startswith("test_raising.py, line ") for line in warnings_of(whole))
+
+
+def warnings_of(run):
+    return set(re.findall(r" WARNING (.+)", (run.path / "run.log").read_text()))
+
+
+def test_an_error_that_ends_the_run_is_in_no_checkpoint_because_a_resume_would_repeat_it(tmp_path):
+    with pytest.raises(fedsim.SimulationError, match="on purpose"):
+        raising(Measured, "fail", out=tmp_path / "run", checkpoint=fedsim.CheckpointSchedule(events=1))
     (warning,) = [line for line in (tmp_path / "run/run.log").read_text().splitlines() if "cannot be saved" in line]
     assert "Measured raised ZeroDivisionError: on purpose" in warning
     assert "TaskError" not in warning
