@@ -138,8 +138,8 @@ def _messages(log: Path, how_trained: str) -> str:
     for level, message in re.findall(r"^\S+ \S+ ([A-Z]+) (.*)$", log.read_text(), flags=re.MULTILINE):
         if message.startswith("wall time"):  # it includes the rivals' turns
             break
-        has_started = has_started or message.startswith(("clients are trained", "the server runs"))
-        if has_started or level != "INFO":
+        has_started = has_started or message.startswith("clients are trained")
+        if has_started or level != "INFO" or message.startswith("the server runs"):
             messages.append(message)
     if not any(message.endswith(how_trained) for message in messages):
         messages.append(f"at the end, clients are trained {how_trained}")
