@@ -82,6 +82,14 @@ class ConsensusSteps(LocalSGD):
     penalty: float = 0.5
     replaced_methods = ("run", "origin", "finish", "payload_spec")  # a user's rule must not override these
 
+    @override
+    def prepare(self, problem: Any) -> None:
+        super().prepare(problem)
+        if [len(shape) for shape in problem.layout.shapes] != [2]:
+            raise ConfigError(
+                "problem: federated PCA needs a model that is one matrix; take problem=pca local.steps=30"
+            )
+
     def initial_state(self, layout: Layout) -> dict[str, Tensor]:
         """Start without components, and with Y_i = 0."""
         zero = layout.zeros().view(layout.shapes[0])
@@ -208,13 +216,6 @@ class FedPE(Synchronous):
     def make_rule(self, local: LocalSGD | None, rho: float) -> ConsensusSteps:
         """Return what the clients compute."""
         return EuclideanSteps.wrapping(local, penalty=rho)
-
-    @override
-    def check_federation(self, fed: Federation) -> None:
-        super().check_federation(fed)
-        if [len(shape) for shape in fed.layout.shapes] != [2]:
-            name = type(self).__name__
-            raise ConfigError(f"problem: {name} needs a model that is one matrix; take problem=pca local.steps=30")
 
     def start(self, fed: Federation) -> None:
         """Begin with an empty mean."""
