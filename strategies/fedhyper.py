@@ -78,7 +78,8 @@ class HyperRate:
     """
 
     def __init__(self, first: float, bound: float) -> None:
-        self.first, self.value, self.lowest, self.highest = first, first, first / bound, first * bound
+        self.first, self.value, self.bound = first, first, bound
+        self.lowest, self.highest = first / bound, first * bound
         self.rounds = self.clipped = 0
 
     def follow(self, agreement: float) -> float:
@@ -129,6 +130,8 @@ class FedHyper(FedAvg):
     def start(self, fed: Federation) -> None:
         """Set Delta^{-1} = 0, so that the first round changes no rate."""
         self.last_step = fed.layout.zeros()
+        # A rule without a given rate has only now got the default for the problem.
+        self.local_rate = HyperRate(cast(float, self.jobs["train"].lr), self.local_rate.bound)
 
     @override
     def dispatch(self, fed: Federation, clients: NDArray[np.int64]) -> list[int]:

@@ -97,6 +97,7 @@ def _workload(run: Run, calibration: Calibration) -> tuple[dict[str, Any], list[
     if (
         choices.get("optimizer") == "sgd"
         and choices.get("model") != "huggingface"
+        and choices.get("problem") != "regression"
         and run.setting("local.lr") == rate_with_momentum(SGD_RATE, run.setting("local.momentum"))
     ):
         workload.skipped.append("local.lr")  # so that other methods keep their own

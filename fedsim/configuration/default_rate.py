@@ -14,8 +14,10 @@ from fedsim.configuration.stated import stated_in
 from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import ConfigError
 from fedsim.optimizers.base import SGD_RATE, Optimizer
+from fedsim.problems.classification import Regression
 from fedsim.runs import preset_values
 from fedsim.runs.preparation.own_defaults import default_rate, has_own_defaults
+from fedsim.runs.settings import find_setting
 
 
 def fill_in_rate(config: DictConfig, given: Mapping[str, Any]) -> bool:
@@ -54,8 +56,17 @@ def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given
         optimizer = build(without_replaced_defaults(config["optimizer"], "optimizer", choices), "optimizer", Optimizer)
     stated = {f"strategy.{name}": each for name, each in stated_in(config["strategy"]).items() if name != "_target_"}
     momentum = parse_scalar(config["local"].get("momentum"))
-    model = _class_of(config, "model")
-    return default_rate(strategy, {**stated, **given}, optimizer, momentum, model, config.get("model", {}))
+    model, of_model = _class_of(config, "model"), config.get("model", {})
+    return default_rate(strategy, {**stated, **given}, optimizer, momentum, model, of_model, _has_squared_error(config))
+
+
+def _has_squared_error(config: Mapping[str, Any]) -> bool:
+    """Return whether a configuration is a regression whose loss is ``squared``, the default for numbers."""
+    kind = _class_of(config, "problem")
+    if not (isinstance(kind, type) and issubclass(kind, Regression)):
+        return False
+    is_survival = find_setting(config, "problem.targets") == "survival" or find_setting(config, "data.duration")
+    return not is_survival and find_setting(config, "problem.loss") in (None, "squared")
 
 
 def _replaces_optimizer_of_preset(given: Mapping[str, Any], choices: Mapping[str, str]) -> bool:

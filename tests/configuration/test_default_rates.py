@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 
+import numpy as np
 import pytest
 import torch
 
@@ -16,10 +17,12 @@ from fedsim.configuration.compose import Composer, compose_run
 from fedsim.core.messages.repeats import run_warnings
 from fedsim.optimizers import AdamW, Nesterov, Optimizer, Schedule, TorchOptimizer
 from fedsim.problems.huggingface import HuggingFace
+from fedsim.problems.models import Logistic, Mlp
 from fedsim.runs.preparation.own_defaults import apply_default_rate
 from fedsim.strategies.async_fedavg import AsyncFedAvg
 from fedsim.strategies.fedamd import FedAMD
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.fedhyper import FedHyper
 from fedsim.strategies.lora import LoRA
 
 FILES = {
@@ -67,6 +70,17 @@ PRETRAINED = "model=huggingface model.name=x"
         ("local.momentum=0.9 local.lr=0.1", 0.1),
         ("local.momentum=0.9 strategy=fedamd", 0.001),
         ("strategy=dfedavgm", 0.01),
+        *((f"problem=regression {more}", 0.02) for more in (
+            "", "problem.loss=squared", "model=logistic", "local=sam", "local.momentum=0.5",
+            "optimizer=torch optimizer.make=torch.optim.SGD",
+        )),
+        *((f"problem=regression {more}", 0.1) for more in (
+            "local.lr=0.1", "problem.loss=huber", "problem.targets=survival",
+            "data=table data.path=x.csv data.duration=days data.event=dead",
+        )),
+        ("problem=regression local.momentum=0.9", 0.01),
+        ("problem=regression optimizer=adagrad optimizer.norm=true", 0.3),
+        ("problem=regression strategy=fedit model=logistic", 0.03),
         (f"{PRETRAINED} local.momentum=0.9", 0.001),
         (PRETRAINED, 0.01),
         (f"{PRETRAINED} optimizer=adam", 0.00005),
@@ -131,6 +145,49 @@ def test_the_rate_in_python_with_a_given_problem(make, rate):
 def test_a_pretrained_model_has_its_rate_in_python(strategy, settings, rate):
     apply_default_rate(strategy, fedsim.Classification(model=HuggingFace("x", **settings)))
     assert {rule.lr for rule in strategy.jobs.values()} == {rate}
+
+
+@pytest.mark.parametrize(
+    ("settings", "rate"),
+    [({}, 0.02), ({"loss": "huber"}, 0.1), ({"loss": torch.nn.L1Loss()}, 0.1), ({"targets": "survival"}, 0.1)],
+)
+def test_the_squared_error_has_its_rate_in_python(settings, rate):
+    apply_default_rate(strategy := FedAvg(), fedsim.Regression(**settings))
+    assert strategy.jobs["train"].lr == rate
+
+
+@pytest.mark.parametrize("model", [Mlp(), Logistic()], ids=["mlp", "logistic"])
+@pytest.mark.parametrize("features", [1, 2, 30])
+def test_a_regression_with_the_default_rate_is_about_as_good_as_least_squares(features, model):
+    generator = np.random.default_rng(0)
+    cause = generator.normal(size=(1000, 1))
+    x = cause + 0.5 * generator.normal(size=(1000, features))  # correlated, as the columns of real tables are
+    y = cause[:, 0] + 0.3 * generator.normal(size=1000)
+    problem = fedsim.Regression((x, y), model, metrics="r2")
+    run = fedsim.simulate(FedAvg(), problem, stop=fedsim.Stop(rounds=30), clients=10)
+    best = 1 - np.linalg.lstsq(x, y)[1].item() / np.square(y).sum()
+    assert run.metrics.r2.iloc[-1] == pytest.approx(best, abs=0.08)
+
+
+def test_a_strategy_that_keeps_its_rule_in_an_attribute_sees_the_rate_of_its_clients():
+    class Keeping(FedAvg):
+        def __init__(self):
+            self.rule = LocalSGD()
+            super().__init__(self.rule)
+
+    apply_default_rate(strategy := Keeping(), fedsim.Regression())
+    assert strategy.rule is strategy.jobs["train"]
+    assert strategy.rule.lr == 0.02
+
+
+@pytest.mark.parametrize("make", [FedAvg, lambda rule: FedHyper(rule, round_bound=2, step_bound=2)])
+def test_a_run_with_the_problems_default_rate_equals_one_that_states_it(make):
+    x = np.random.default_rng(0).normal(size=(100, 3))
+    left_open, stated = (
+        fedsim.simulate(make(rule), fedsim.Regression((x, x[:, 0])), stop=fedsim.Stop(rounds=3), clients=4)
+        for rule in (LocalSGD(), LocalSGD(lr=0.02))
+    )
+    assert left_open.manifest["model_sha256"] == stated.manifest["model_sha256"]
 
 
 def test_a_rule_shows_its_lowered_rate_before_the_run_and_stays_the_strategys():

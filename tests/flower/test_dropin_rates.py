@@ -24,6 +24,18 @@ def rates(grid: AppGrid) -> list[float | None]:
     return [each.content["config"].get("lr") for _, each in grid.sent(node=100)]
 
 
+class Restoring(FedAvg):
+    """Assigns in each round the rate that its rule had in the constructor."""
+
+    def __init__(self):
+        super().__init__()
+        self.first_rate = self.jobs["train"].lr
+
+    def dispatch(self, fed, clients):
+        self.jobs["train"].lr = self.first_rate
+        return super().dispatch(fed, clients)
+
+
 class Harmonic(FedAvg):
     """Has its rates in its own code."""
 
@@ -56,6 +68,7 @@ GIVEN = {
     "scheduled": (lambda: FedAvg(LocalSGD(schedule=ExponentialDecay(0.5))), {"lr": 8.0}, [8, 4, 2, 1]),
     "before a measurement": (AsyncFedAvg, {"lr": 0.02}, [0.02] * 4),
     "to FedHyper": (lambda: FedHyper(LocalSGD(lr=0.02)), None, [0.02] * 4),
+    "to FedHyper in train_config": (FedHyper, {"lr": 0.02}, [0.02] * 4),
     "by the strategy": (Harmonic, None, [1, 1 / 2, 1 / 3, 1 / 4]),
 }
 
@@ -77,7 +90,7 @@ NEEDED = {
     "a schedule": (lambda: FedAvg(LocalSGD(schedule=ExponentialDecay())), None, []),
     "gradients": (AfaCd, None, []),
     "an adapted rate": (lambda: FedHyper(round_bound=10), None, [None, None]),
-    "a rate that the strategy would overwrite": (FedHyper, {"lr": 0.02}, []),
+    "a rate that the strategy would overwrite": (Restoring, {"lr": 0.02}, []),
 }
 
 

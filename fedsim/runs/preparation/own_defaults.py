@@ -16,9 +16,10 @@ from fedsim.client.sgd import has_default_rate
 from fedsim.core.settings.arguments import Calls
 from fedsim.core.user_code.introspection import attributes_of
 from fedsim.optimizers import Optimizer
-from fedsim.optimizers.base import rate_with_momentum
+from fedsim.optimizers.base import SGD_RATE, rate_with_momentum
 from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem
+from fedsim.problems.classification import Regression
 from fedsim.strategy import Strategy
 
 
@@ -28,6 +29,13 @@ class _NotGiven(int):
 
 DEFAULT_CLIENTS: int = _NotGiven(100)
 """The default of the argument ``clients``."""
+
+SQUARED_ERROR_RATE = 0.02
+"""The largest default rate of SGD for the squared error.
+
+This loss has at least four times the curvature of cross-entropy, and it does not flatten as the model learns. With the
+usual rate, the default MLP diverges on a table with two features, and a linear model with a dozen correlated ones.
+"""
 
 
 def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None, int]:
@@ -49,15 +57,23 @@ def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None
 def apply_default_rate(strategy: Strategy, problem: Problem, stored: float | None = None) -> None:
     """Give a learning rate to the rules of a strategy that were given none: a ``stored`` run's, or the default."""
     model = getattr(problem, "model", None)
+    has_squared_error = isinstance(problem, Regression) and problem.loss == "squared"
     for job, rule in list(strategy.jobs.items()):
         if has_default_rate(rule) and getattr(problem, "trains", True):
             given = _given_settings(strategy) if has_own_defaults(type(strategy)) else {}
             rate = stored or default_rate(
-                type(strategy), given, rule.optimizer, rule.momentum, type(model), attributes_of(model)
-            )
+                type(strategy), given, rule.optimizer, rule.momentum, type(model), attributes_of(model),
+                has_squared_error,
+            )  # fmt: skip
             if rate is not None and (stored is not None or rate != rule.lr):
-                strategy.jobs[job] = rule.replace(lr=rate)
+                _replace_rule(strategy, job, rule.replace(lr=rate))
                 _note_rate(strategy, job, rate)
+
+
+def _replace_rule(strategy: Strategy, job: str, rule: LocalSGD) -> None:
+    """Give a job another rule, also in the attributes in which the strategy has kept the old one."""
+    old, strategy.jobs[job] = strategy.jobs[job], rule
+    vars(strategy).update({name: rule for name, value in vars(strategy).items() if value is old})
 
 
 def _note_rate(strategy: Strategy, job: str, rate: float) -> None:
@@ -75,6 +91,7 @@ def default_rate(
     momentum: Any,
     model: Any,
     of_model: Mapping[str, Any],
+    has_squared_error: bool,
 ) -> float | None:
     """Return the learning rate of a run that states none: the method's, the pretrained model's or the optimizer's.
 
@@ -85,6 +102,7 @@ def default_rate(
         momentum: the setting ``local.momentum``. It lowers each rate, unless the method states both together.
         model: the class of the model.
         of_model: the settings of the model by name.
+        has_squared_error: whether the problem is a regression with fedsim's loss ``squared``.
 
     Returns:
         None if only the optimizer's function can tell; see :func:`fedsim.optimizers.from_torch.try_steps`.
@@ -100,7 +118,10 @@ def default_rate(
         return rate_with_momentum(float(model.pretrained_rate(optimizer, of_model, has_adapters)), momentum)
     if optimizer.default_lr is None:
         return None
-    return rate_with_momentum(optimizer.default_lr, momentum)
+    rate = rate_with_momentum(optimizer.default_lr, momentum)
+    if has_squared_error and optimizer.default_lr is SGD_RATE:
+        return min(rate, SQUARED_ERROR_RATE)
+    return rate
 
 
 def has_own_defaults(kind: Any) -> bool:
