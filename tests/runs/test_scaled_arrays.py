@@ -37,7 +37,7 @@ def prepared(problem):
 
 
 def simulate(problem, rounds=1, **more):
-    strategy = FedAvg(fedsim.LocalSGD(batch_size=8, steps=10))
+    strategy = FedAvg(fedsim.LocalSGD(lr=0.1, batch_size=8, steps=10))
     return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds), clients=2, cohort=2, **more)
 
 
