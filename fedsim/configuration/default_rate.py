@@ -14,9 +14,8 @@ from fedsim.configuration.stated import stated_in
 from fedsim.core.checks import parse_scalar
 from fedsim.core.errors import ConfigError
 from fedsim.optimizers.base import SGD_RATE, Optimizer
-from fedsim.problems.classification import Regression
 from fedsim.runs import preset_values
-from fedsim.runs.preparation.own_defaults import default_rate, has_own_defaults
+from fedsim.runs.preparation.own_defaults import default_rate, has_own_defaults, is_regression
 from fedsim.runs.settings import find_setting
 
 
@@ -62,8 +61,7 @@ def configured_rate(config: Mapping[str, Any], choices: Mapping[str, str], given
 
 def _has_squared_error(config: Mapping[str, Any]) -> bool:
     """Return whether a configuration is a regression whose loss is ``squared``, the default for numbers."""
-    kind = _class_of(config, "problem")
-    if not (isinstance(kind, type) and issubclass(kind, Regression)):
+    if not is_regression(_class_of(config, "problem")):
         return False
     is_survival = find_setting(config, "problem.targets") == "survival" or find_setting(config, "data.duration")
     return not is_survival and find_setting(config, "problem.loss") in (None, "squared")

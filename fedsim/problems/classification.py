@@ -43,6 +43,7 @@ class Regression(Supervised):
     """Prediction of numbers, or of survival, by a torch module."""
 
     allowed_targets = _KindsOf("regression")
+    _fedsim_is_regression = True
 
     if not TYPE_CHECKING:
         __init__ = _with_defaults(Supervised.__init__, scale_targets=None)

@@ -79,6 +79,7 @@ PRETRAINED = "model=huggingface model.name=x"
             "data=table data.path=x.csv data.duration=days data.event=dead",
         )),
         ("problem=regression local.momentum=0.9", 0.01),
+        ("problem=step problem.step=torch.sum", 0.1),
         ("problem=regression optimizer=adagrad optimizer.norm=true", 0.3),
         ("problem=regression strategy=fedit model=logistic", 0.03),
         (f"{PRETRAINED} local.momentum=0.9", 0.001),

@@ -19,7 +19,6 @@ from fedsim.optimizers import Optimizer
 from fedsim.optimizers.base import SGD_RATE, rate_with_momentum
 from fedsim.optimizers.schedules import is_constant
 from fedsim.problems import Problem
-from fedsim.problems.classification import Regression
 from fedsim.strategy import Strategy
 
 
@@ -57,7 +56,7 @@ def apply_own_defaults(strategy: Strategy, clients: int) -> tuple[Problem | None
 def apply_default_rate(strategy: Strategy, problem: Problem, stored: float | None = None) -> None:
     """Give a learning rate to the rules of a strategy that were given none: a ``stored`` run's, or the default."""
     model = getattr(problem, "model", None)
-    has_squared_error = isinstance(problem, Regression) and problem.loss == "squared"
+    has_squared_error = is_regression(type(problem)) and getattr(problem, "loss", None) == "squared"
     for job, rule in list(strategy.jobs.items()):
         if has_default_rate(rule) and getattr(problem, "trains", True):
             given = _given_settings(strategy) if has_own_defaults(type(strategy)) else {}
@@ -122,6 +121,11 @@ def default_rate(
     if has_squared_error and optimizer.default_lr is SGD_RATE:
         return min(rate, SQUARED_ERROR_RATE)
     return rate
+
+
+def is_regression(kind: Any) -> bool:
+    """Return whether the class of a problem is derived from ``Regression``, whose import would slow other commands."""
+    return bool(getattr(kind, "_fedsim_is_regression", False))
 
 
 def has_own_defaults(kind: Any) -> bool:
