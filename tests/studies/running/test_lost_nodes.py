@@ -40,7 +40,9 @@ def test_a_killed_run_goes_on_with_the_arguments_of_its_script(tmp_path):
         from support.clusters import Machine
         head = Machine(0)
         status, output = shell("SCALE=2 python src/main.py 0.1")
-        assert status == 0 and output.count("config.SCALE: other values on a node") == 1, output
+        assert status != 0 and "other values than the command (config.SCALE 2 -> 1)" in output, output
+        status, output = shell("python src/main.py 0.1")
+        assert status == 0, output
         """,
         tmp_path,
     )
