@@ -31,6 +31,7 @@ from fedsim.report import make_report
 from fedsim.runs.grouping.groups import as_groups
 from fedsim.runs.monitoring.progress import LiveProgress
 from fedsim.runs.provenance.identity import PROCESSOR
+from fedsim.strategies.fedavg import FedAvg
 
 RELEASES = sorted(FOLDER.glob("0.*"), key=lambda path: release_of(path.name))
 NAMES = [*COMMANDS, *PROGRAMS]
@@ -73,10 +74,13 @@ def run_again(name: str, seed: int) -> fedsim.Run:
     """Repeat a stored run with the defaults that it had."""
     stored = fedsim.load(f"complete/{name}").settings
     if name in PROGRAMS:
-        return simulate(name, seed=seed, out=f"new/{seed}", eval_every=stored["eval_every"])
+        old_defaults = {"eval_every": stored["eval_every"]}
+        if name == "python_windows":  # a regression
+            old_defaults["strategy"] = FedAvg(fedsim.LocalSGD(lr=stored["local.lr"]))
+        return simulate(name, seed=seed, out=f"new/{seed}", **old_defaults)
     keys = {"rounds", "eval_every", "data.scaling", "problem.scale_targets", "compute.match"}
     keys = (keys | {"strategy.schedule_server_lr", "strategy.server_lr"}) & stored.keys()
-    if stored.get("local.momentum"):
+    if stored.get("local.momentum") or "problem=regression" in COMMANDS[name]:
         keys.add("local.lr")
     words = [
         f"{key}={json.dumps(stored[key]).strip(chr(34))}" for key in keys if f" {key}=" not in f" {COMMANDS[name]}"
