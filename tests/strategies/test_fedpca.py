@@ -153,7 +153,7 @@ def test_unsuitable_data_are_rejected(settings: dict[str, int], line: str) -> No
 @pytest.mark.parametrize("name", ["least_squares", "classification"])
 def test_other_models_are_rejected(name: str, tmp_path: Path) -> None:
     with pytest.raises(
-        ConfigError, match=r"^problem: federated PCA needs a model that is one matrix; take problem=pca"
+        ConfigError, match=r"^problem: federated PCA needs a model that is one matrix; take problem=pca "
     ):
         run("fedpg", f"problem={name}", "clients=4", "cohort=2", out=tmp_path / "run")
 
