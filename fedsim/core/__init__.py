@@ -9,5 +9,5 @@ from fedsim.core.file_format import FORMAT
 
 __all__ = ["FORMAT", "__version__"]
 
-__version__ = "0.15.0"
+__version__ = "0.16.0"
 """The version of this distribution."""

@@ -56,7 +56,7 @@ def grids(request, tmp_path, monkeypatch):
     return started
 
 
-@pytest.mark.parametrize("grids", ["0.13.0", "0.14.0"], indirect=True)
+@pytest.mark.parametrize("grids", ["0.13.0", "0.14.0", "0.15.0"], indirect=True)
 def test_nodes_read_their_states_and_the_run_ends_as_without_the_stop(grids):
     sign_record("stateful")
     assert main(["resume", "stateful", "--allow-changes"]) == 0

@@ -43,7 +43,7 @@ starts from the state of its client's update in the buffer."""
 GIVEN_UP = {("0.3.0", "examples"), ("0.3.0", "python_examples")}
 """Stopped runs without a sound continuation, see ``test_giving_up.py``."""
 
-SAME_BITS = ("0.13.0", "0.14.0")
+SAME_BITS = ("0.13.0", "0.14.0", "0.15.0")
 
 
 def names_in(release: Path) -> list[str]:

@@ -2,8 +2,8 @@
 
 To look at the runs of a release, unpack them with ``tar xf``.
 
-The releases 1f05eae, 0.1.0, 0.13.0 and 0.14.0 have the formats 0 to 3. Of the others, only the runs are kept that
-show a branch of the steps in ``fedsim/formats``.
+The releases 1f05eae, 0.1.0, 0.13.0, 0.14.0 and 0.15.0 have the formats 0 to 4. Of the others, only the runs are kept
+that show a branch of the steps in ``fedsim/formats``.
 """
 
 from __future__ import annotations
