@@ -13,6 +13,7 @@ from fedsim.problems.scoring.label_settings import LabelSettings
 _OF_THE_LOSS = ("loss", "class_weights", "label_smoothing")
 _OTHERS = (
     "metrics", "targets", "monitor", "server_examples", "output", "channels_last", "evaluate_train", "evaluate_fn",
+    "unpadded",
 )  # fmt: skip
 _OF_PERSONAL_MODELS = ("private", "buffers")
 
@@ -30,6 +31,8 @@ def constructor_settings(settings: AssignableSettings) -> dict[str, Any]:
         value = vars(settings).get(name)
         if isinstance(value, (list, dict)):  # it may be changed in place
             value = value.copy()
+        elif name == "unpadded":  # the constructor sets no attribute unless this is off
+            value = value is not False
         elif value is False:  # the constructor sets no attribute for some settings that are off
             value = None
         values[name] = value

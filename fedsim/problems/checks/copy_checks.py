@@ -12,6 +12,7 @@ from fedsim.problems.evaluating.example_sets import ExampleSet
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY, Through, copy_fault, has_own_code
 from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.torch_modules.text_batches import shortened
 
 
 class CopyCheck(NamedTuple):
@@ -20,6 +21,7 @@ class CopyCheck(NamedTuple):
     flat: FlatModule
     examples: ExampleSet
     micro_batch: int | None
+    takes_short_texts: bool
 
     def check(self, module: nn.Module | None = None, use: str = "a copy is trained") -> None:
         """Raise :class:`ConfigError` if :meth:`fault` finds one. ``use`` says why that matters."""
@@ -42,6 +44,9 @@ class CopyCheck(NamedTuple):
         """Return the first and the last example, or one if only one fits; None if reading fails."""
         rows = [0, len(self.examples) - 1][: self.micro_batch]
         try:
-            return self.flat.batch(*self.examples.read(self.examples.placed(torch.tensor(rows))))
+            pair = self.examples.read(self.examples.placed(torch.tensor(rows)))
         except ConfigError:  # it comes again if a task needs these examples
             return None
+        if self.takes_short_texts:
+            pair = shortened(self.flat.module, *pair)
+        return self.flat.batch(*pair)

@@ -89,6 +89,10 @@ class FormChoice:
         self.remarks.append(f"{trial.setting}: gets {trial.described(form)}")
         return measure.in_form(form)
 
+    def forget(self) -> None:
+        """Drop the choices of a trial that is repeated."""
+        self.chosen, self.remarks, self.doubts = {}, [], []
+
     def recorded_in(self, encoding: Encoding | None) -> Encoding | None:
         """Return an encoding with the chosen forms, from which the nodes of a deployment take them."""
         if encoding is None or not self.chosen:

@@ -8,23 +8,25 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from typing_extensions import override
 
 from fedsim.core.randomness import seeded
 from fedsim.data.batching.batches import Inputs, tensors_in
 from fedsim.data.batching.examples import Examples
 from fedsim.problems.pretrained.huggingface_inputs import Tokenize
+from fedsim.problems.scoring.measures import label_counts
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.heap import release_after
-from fedsim.problems.torch_modules.modules import evaluation_mode
-from fedsim.problems.torch_modules.scripted import is_scripted
 
 BATCH_BYTES = 2**27
 """Size of the largest tensor of a batch. With this size, a ResNet still evaluates 500 images of CIFAR at once."""
 
 COPIES_OF_OUTPUTS = 4
 """Number of tensors of the size of the outputs that exist while losses and metrics are computed."""
+
+COPIES_OF_LOGITS = 2
+"""The same for the labelled logits of a language model, which only fedsim's own loss and metrics get."""
 
 READ_AT_ONCE = 64
 """Maximum number of lazy examples in a batch. Larger batches are no faster, and have more padding."""
@@ -48,6 +50,10 @@ class BatchLimit(NamedTuple):
         return min(self.examples, READ_AT_ONCE)
 
 
+UNPADDED_LIMIT = BatchLimit(SORTED_AT_ONCE, 2 * 2048)
+"""The batch of a language model that computes few of its logits: 2,048 tokens and their mask."""
+
+
 class ChosenSize(BatchLimit):
     """The size of a batch that the user has set."""
 
@@ -56,28 +62,15 @@ class ChosenSize(BatchLimit):
         return self.examples
 
 
-def try_evaluation(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> tuple[BatchLimit, bool]:
-    """Evaluate some examples, and measure the largest tensor that a layer returns.
+def batch_limit(inputs: Any, count: int, layer_bytes: int, output_bytes: int) -> BatchLimit:
+    """Return how large a batch may be, given the largest tensor of any layer and the outputs for ``count`` examples."""
+    factor = BATCH_BYTES / max(largest_bytes(inputs), layer_bytes, COPIES_OF_OUTPUTS * output_bytes)
+    return BatchLimit(max(1, int(factor * count)), int(factor * _numbers(inputs)))
 
-    Returns:
-        How large a batch may be, and whether ``module(inputs)`` itself is the tensor of outputs.
-    """
-    sizes = [_largest(inputs), 1]
 
-    def record(_: nn.Module, __: Any, outputs: Any) -> None:
-        sizes.append(_largest(outputs))
-
-    layers = [each for each in module.modules() if not is_scripted(each)]  # these take no hooks
-    hooks = [each.register_forward_hook(record) for each in layers]
-    try:
-        with evaluation_mode(module):
-            forward = call(module, inputs, targets)
-    finally:
-        for hook in hooks:
-            hook.remove()
-    factor = BATCH_BYTES / max(*sizes, COPIES_OF_OUTPUTS * _largest(forward.outputs))
-    limit = BatchLimit(max(1, int(factor * len(targets))), int(factor * _numbers(inputs)))
-    return limit, forward.outputs is forward.returned
+def labels_at_once(vocabulary: int) -> int:
+    """Return for how many positions of a batch a language model may compute logits of float32."""
+    return max(1, BATCH_BYTES // (COPIES_OF_LOGITS * 4 * vocabulary))
 
 
 def pads_without_mask(examples: Examples, call: ModuleCall, count: int) -> bool:
@@ -114,21 +107,29 @@ def batch_rows(examples: Examples, limit: BatchLimit, may_sort: bool) -> list[Te
 
 
 def read_batches(
-    read: Callable[[Tensor], tuple[Any, Tensor]], rows: Tensor, limit: BatchLimit
+    read: Callable[[Tensor], tuple[Any, Tensor]], rows: Tensor, limit: BatchLimit, labels: int | None = None
 ) -> Iterator[tuple[Any, Tensor]]:
-    """Read lazy examples in their order. A batch is divided if its examples are longer than those of ``limit``."""
+    """Read lazy examples in their order.
+
+    A batch is divided if its examples are longer than those of ``limit``, or if it has more ``labels`` of positions.
+    """
     for part in torch.split(rows, limit.read_at_once()):
         batch = read(part)
-        if len(part) > 1 and (numbers := _numbers(batch[0])) > limit.numbers:
+        examples = len(part)
+        if (numbers := _numbers(batch[0])) > limit.numbers:
+            examples = len(part) * limit.numbers // numbers
+        if labels is not None:  # the logits are padded to the example with the most labels
+            examples = min(examples, labels // max(1, int(label_counts(batch[1]).max())))
+        if len(part) > max(1, examples):
             del batch
-            examples = max(1, len(part) * limit.numbers // numbers)
-            yield from read_batches(read, part, limit._replace(examples=examples))
+            yield from read_batches(read, part, limit._replace(examples=max(1, examples)), labels)
         else:
             yield batch
-            release_after(_largest(batch))
+            release_after(largest_bytes(batch))
 
 
-def _largest(value: Any) -> int:
+def largest_bytes(value: Any) -> int:
+    """Return the size of the largest tensor in a value."""
     return max((each.numel() * each.element_size() for each in tensors_in(value)), default=0)
 
 

@@ -17,13 +17,10 @@ from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.tensors.device_copies import Uploads
 from fedsim.core.tensors.gpu import DEFAULT_FLAGS, GpuFlags
-from fedsim.data.batching.batches import tensors_in
-from fedsim.problems.gradients.winograd import LayerShape, is_plain_3x3
+from fedsim.problems.gradients.winograd import LayerShape
 from fedsim.problems.manual_layers.conversion import is_altered
 from fedsim.problems.manual_layers.layers import ManualLayer, Views, _Dropout
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
-from fedsim.problems.torch_modules.modules import evaluation_mode
-from fedsim.problems.torch_modules.scripted import is_scripted
 
 BATCH_MULTIPLICATIONS, FEW_EXAMPLES = 2**26, 64
 """A batch with more multiplications is halved for threads and workers, unless it has few examples: each batch reads all
@@ -97,37 +94,6 @@ class ForwardCost:
         ):
             size = -(-size // 2)
         return size
-
-
-def forward_cost(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> ForwardCost:
-    """Evaluate some examples, and return what one of them costs."""
-    sizes, products, convolutions = [0], [(0, False)], []
-
-    def record(layer: Any, _: Any, returned: Any) -> None:
-        if (output := next(tensors_in(returned), None)) is None or output.is_nested:
-            return
-        sizes.append(output.numel() * output.element_size())
-        if not isinstance(layer, nn.Embedding):  # each row of a weight makes one number of the output
-            weights = (each for each in layer.parameters(recurse=False) if each.ndim > 1 and len(each))
-            products.extend((each.numel() // len(each) * output.numel(), each.requires_grad) for each in weights)
-        is_convolution = isinstance(layer, nn.Conv2d) and output.ndim == 4
-        if is_convolution and is_plain_3x3(layer.kernel_size, layer.stride, layer.dilation, layer.groups):
-            (height, width), is_same_size = output.shape[2:], layer.padding in ("same", (1, 1))
-            convolutions.append(LayerShape(layer.out_channels, layer.in_channels, height, width, is_same_size))
-
-    layers = [each for each in module.modules() if not is_scripted(each)]  # these take no hooks
-    hooks = [each.register_forward_hook(record) for each in layers]
-    try:
-        with evaluation_mode(module):
-            call(module, inputs, targets)
-    finally:
-        for hook in hooks:
-            hook.remove()
-    n = len(targets)
-    total, trained = sum(each for each, _ in products), sum(each for each, is_trained in products if is_trained)
-    return ForwardCost(
-        total // n, len(sizes), sum(sizes) // n, max(sizes) // n, not call.own_loss, trained // n, tuple(convolutions)
-    )
 
 
 def has_only_known_layers(module: nn.Module) -> bool:

@@ -34,11 +34,13 @@ class Batching(NamedTuple):
     """The largest batch of lazy examples."""
     may_sort: bool
     """Whether lazy examples may be sorted by their length."""
+    labels: int | None = None
+    """The largest number of labelled positions in a batch of lazy examples; None for any number."""
 
     def at_most(self, size: int) -> Batching:
         """Return the division into batches of at most ``size`` examples."""
         limit = self.limit._replace(examples=min(size, self.limit.examples))
-        return Batching(min(size, self.size), limit, self.may_sort)
+        return self._replace(size=min(size, self.size), limit=limit)
 
 
 class ExampleSet(ABC):
@@ -171,7 +173,7 @@ class _Lazy(ExampleSet):
 
     @override
     def batches_of(self, rows: Tensor, batching: Batching) -> Iterable[Pair]:
-        return read_batches(self.read, rows, batching.limit)
+        return read_batches(self.read, rows, batching.limit, batching.labels)
 
 
 class SomeRows:

@@ -42,8 +42,8 @@ class StepEvaluator(Evaluator):
 
     @cached_property
     @override
-    def batching(self) -> Batching:
-        usual = super().batching
+    def padded_batching(self) -> Batching:
+        usual = super().padded_batching
         return usual._replace(size=self.limit.examples) if isinstance(self.limit, ChosenSize) else usual
 
     @override

@@ -30,13 +30,14 @@ class ConvertedData(NamedTuple):
 class PreparationOptions:
     """What the constructor of a problem and its next run have decided.
 
-    The first three are arguments of the constructor. fedsim reads them here, because a user's subclass may have
+    The first four are arguments of the constructor. fedsim reads them here, because a user's subclass may have
     attributes of these names for something else.
 
     Attributes:
         server_source: the argument ``server_examples``, a share or a path.
         output: the argument ``output``.
         channels_last: the argument ``channels_last``.
+        unpadded: the argument ``unpadded``.
         has_default_loss: whether ``loss``, ``class_weights`` and ``label_smoothing`` were all left out.
         has_personal_models: whether ``private`` or ``buffers`` give each client a model of its own.
         settings_at_construction: the values that the constructor has applied, to notice later assignments.
@@ -54,6 +55,7 @@ class PreparationOptions:
     server_source: float | str | None = None
     output: int | str | None = None
     channels_last: bool = False
+    unpadded: bool = True
     has_default_loss: bool = True
     has_personal_models: bool = False
     settings_at_construction: Mapping[str, Any] | None = None

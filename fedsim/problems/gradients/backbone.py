@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial, reduce
@@ -42,16 +42,15 @@ from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.user_code.introspection import is_user_code
 from fedsim.data.batching.batches import tensors_in
 from fedsim.problems.torch_modules.calls import ModuleCall
-from fedsim.problems.torch_modules.modules import copy_module, global_hooks
+from fedsim.problems.torch_modules.modules import copy_module, has_users_hooks
+from fedsim.problems.torch_modules.replaced import Replaced
 from fedsim.problems.torch_modules.scripted import is_scripted
+from fedsim.problems.torch_modules.transformer_layers import layer_lists
 
 Features = tuple[Tensor, ...]
 """The tensors among the arguments of the head's first layer, ``[n, ...]`` each."""
 
 _Result = TypeVar("_Result")
-
-_LIBRARIES = ("fedsim", "torch", "transformers", "peft")
-"""Packages whose hooks only compute, so that they need not be called in each step."""
 
 
 class NotKeptError(Exception):
@@ -103,7 +102,7 @@ class Backbone:
             raise _AtHead(*(each.clone(memory_format=torch.contiguous_format) for each in tensors_in((args, kwargs))))
 
         try:
-            with torch.no_grad(), _Replaced({_part(module, self.head): stop}):
+            with torch.no_grad(), Replaced({_part(module, self.head): stop}):
                 forward()
         except _AtHead as end:
             return end.args
@@ -113,7 +112,7 @@ class Backbone:
         """Return the result of ``forward``, which calls the module with ``inputs``, without computing the backbone."""
         if self.is_sequence:
             rest = list(module.children())[list(module._modules).index(self.head) :]  # a sequence needs no placeholders
-            with _Replaced({module: lambda _: reduce(lambda x, layer: layer(x), rest, features[0])}):
+            with Replaced({module: lambda _: reduce(lambda x, layer: layer(x), rest, features[0])}):
                 return forward()
         head, shape = _part(module, self.head), _shape_of(inputs, len(features[0]))
         waiting: dict[str, deque[Any]] = {}
@@ -140,7 +139,7 @@ class Backbone:
             return head.forward(*args, **kwargs)
 
         layers = {_part(module, name): partial(layer, results) for name, results in waiting.items()}
-        with _Replaced(layers | {head: begin_head}) as replaced:
+        with Replaced(layers | {head: begin_head}) as replaced:
             result = forward()
             if replaced.before:
                 raise NotKeptError("the head is not always called")
@@ -151,28 +150,6 @@ class Backbone:
         with suppress(Exception):  # a real error is raised again below
             return self.skipped(module, forward, inputs, features)
         return forward()
-
-
-class _Replaced:
-    """Context in which layers compute other functions."""
-
-    def __init__(self, functions: Mapping[nn.Module, Callable[..., Any]]) -> None:
-        self.before = [(vars(part), vars(part).get("forward")) for part in functions]
-        for part, function in functions.items():
-            vars(part)["forward"] = function
-
-    def __enter__(self) -> _Replaced:
-        return self
-
-    def restore(self, *_: Any) -> None:
-        """Give the layers their own functions again."""
-        for attributes, forward in self.before:
-            attributes["forward"] = forward
-            if forward is None:
-                del attributes["forward"]
-        self.before = []
-
-    __exit__ = restore
 
 
 def _part(module: Any, name: str) -> Any:
@@ -218,13 +195,9 @@ def find_backbone(
     Raises:
         NotKeptError: if the features may change, or the module cannot be computed from them.
     """
-    hooks = [
-        hook for part in module.modules() for hook in (*part._forward_hooks.values(), *part._forward_pre_hooks.values())
-    ]
-    if global_hooks() or any(
-        str(getattr(each, "__module__", "")).partition(".")[0] not in _LIBRARIES for each in hooks
-    ):
+    if has_users_hooks(module):
         raise NotKeptError("the model has hooks")
+    _check_transformer_layers(module)
     try:
         module = copy_module(module, share_frozen=True)
         module = module.eval() if singles is None else module
@@ -242,6 +215,18 @@ def find_backbone(
         raise NotKeptError(
             f"a trial raised {type(error).__name__}: {error_text(error).partition(chr(10))[0]}"
         ) from error
+
+
+def _check_transformer_layers(module: nn.Module) -> None:
+    """Raise :class:`NotKeptError` without a trial if the order of a transformer's layers excludes a backbone."""
+    later, first_trained = 0, ""
+    for name, layers in layer_lists(module).items():
+        trained = [at for at, layer in enumerate(layers) if any(each.requires_grad for each in layer.parameters())]
+        if trained:
+            first_trained = first_trained or f"{name}.{trained[0]}"
+            later += sum(map(frozen_weights, list(layers)[trained[0] + 1 :]))
+    if 2 * later > frozen_weights(module):
+        raise NotKeptError(f"most frozen weights come after '{first_trained}', which changes in training")
 
 
 def _tried(

@@ -10,14 +10,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedsim.client.context import ExampleChange
 from fedsim.core.tensors import step_losses
 from fedsim.data.batching.batches import copied
-from fedsim.problems.gradients.batch import Objective
+from fedsim.problems.gradients.batch import Batch, Objective
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.loss_of_batches import weight_in_mean
+from fedsim.problems.unpadded.call import UnpaddedCall
 
 PART_KEY = 0x85EBCA6B
 """Changes the seed of a step, so that the parts of a batch draw different numbers."""
@@ -42,19 +43,19 @@ class ClientGradients(NamedTuple):
         """Return the gradient of the problem's loss, by the fastest way."""
 
         def of_part(positions: Tensor | None, seed: int, inputs: Any, targets: Tensor) -> Tensor:
-            return self.gradients.gradient(x, inputs, targets, self._seed_of_module(seed), self._kept_loss(positions))
+            return self.gradients.gradient(x, inputs, targets, self._seed_of_module(seed), self._faster_loss(positions))
 
         return self._accumulated(x, batch, seed, of_part)
 
     def gradient_parts(self, x: Tensor, batch: Tensor | None, seed: int) -> list[Tensor]:
         """Return :meth:`gradient` as consecutive parts of the vector; only without ``micro_batch``."""
         inputs, targets = self.read(batch, seed)
-        return self.gradients.gradient_parts(x, inputs, targets, self._seed_of_module(seed), self._kept_loss(batch))
+        return self.gradients.gradient_parts(x, inputs, targets, self._seed_of_module(seed), self._faster_loss(batch))
 
     def descend(self, x: Tensor, batch: Tensor | None, seed: int, lr: float) -> None:
         """Make the step ``x <- x - lr * gradient`` in place; only without ``micro_batch``."""
         inputs, targets = self.read(batch, seed)
-        self.gradients.descend(x, inputs, targets, lr, self._seed_of_module(seed), self._kept_loss(batch))
+        self.gradients.descend(x, inputs, targets, lr, self._seed_of_module(seed), self._faster_loss(batch))
 
     def by_autograd(
         self, x: Tensor, batch: Tensor | None, seed: int, objective: Objective | None, change: ExampleChange | None
@@ -92,12 +93,18 @@ class ClientGradients(NamedTuple):
             return seed
         return None
 
-    def _kept_loss(self, batch: Tensor | None) -> Objective | None:
-        """The loss of a batch as a function of a frozen backbone's kept features; None if there are none."""
-        features = self.gradients.features
-        if features is None:
-            return None
-        return partial(features.loss, self.gradients.flat, self.client, batch, self.read)
+    def _faster_loss(self, batch: Tensor | None) -> Objective | None:
+        """The problem's loss of a batch from kept features, or without padding; None for the plain forward pass."""
+        features, unpadded = self.gradients.features, self.gradients.unpadded
+        if features is not None:
+            return partial(features.loss, self.gradients.flat, self.client, batch, self.read)
+        if unpadded is not None:
+            return partial(_unpadded_loss, unpadded)
+        return None
+
+
+def _unpadded_loss(call: UnpaddedCall, module: nn.Module, batch: Batch) -> Tensor:
+    return batch.loss_of(call.for_loss(module, batch.inputs, batch.targets))
 
 
 def _weighted_mean(x: Tensor, parts: Sequence[tuple[float, Callable[[], Tensor]]]) -> Tensor:

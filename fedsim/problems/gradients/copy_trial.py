@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import FunctionType, ModuleType
@@ -38,11 +38,16 @@ _LIBRARIES = ("torch", "fedsim", "transformers", "peft")
 
 def has_own_code(module: nn.Module, loss: Measure) -> bool:
     """Return whether a module, its hooks or the loss have code from outside the libraries that fedsim is tested on."""
-    for each, _ in reachable([module, loss.function, parameter_hooks(module), global_hooks()]).values():
+    for each, _ in reachable([module, loss.function, parameter_hooks(module), global_hooks()], _filled_parts).values():
         origin = each.__globals__.get("__name__") if isinstance(each, FunctionType) else type(each).__module__
         if callable(each) and str(origin).partition(".")[0] not in (*_LIBRARIES, "builtins"):
             return True
     return False
+
+
+def _filled_parts(value: Any) -> dict[Any, Any]:
+    """Return the parts of an object without empty containers. Each layer has a dozen, for its hooks."""
+    return {key: each for key, each in parts_of(value).items() if type(each) not in (dict, OrderedDict, set) or each}
 
 
 def trial(module: nn.Module, batch: Batch, through: Through | None = None) -> Trial:

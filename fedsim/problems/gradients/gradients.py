@@ -39,6 +39,7 @@ from fedsim.problems.manual_layers.restricted import UntraceableError
 from fedsim.problems.manual_layers.tracing import Trace, trace
 from fedsim.problems.scoring.measures import MeasureFunction
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
+from fedsim.problems.unpadded.call import UnpaddedCall
 
 
 class _Cache(dict[Any, Any]):
@@ -59,6 +60,9 @@ class Gradients:
         obstacle: the setting that excludes manual layers for any module; empty if none does.
         returns_outputs: whether ``module(inputs)`` is the tensor that the loss takes, as engines for stacks assume.
         initialised_from_data: whether the first forward pass, over training examples, has changed the initial model.
+        takes_short_texts: whether trials may shorten the examples.
+        unpadded: computes the loss of a text model without unneeded tokens and logits; None if all are computed.
+        why_padded: why the layers of a text model compute the padding; empty if they do not, and for other models.
         trace: the layers of a user's class; None for a sequence, and if autograd must be used.
         manual: computes gradients without autograd; None if this is impossible, or if engines do it.
         frozen: the backbone, if the module has frozen weights.
@@ -72,6 +76,9 @@ class Gradients:
     obstacle: str
     returns_outputs: bool
     initialised_from_data: bool = False
+    takes_short_texts: bool = False
+    unpadded: UnpaddedCall | None = None
+    why_padded: str = ""
     trace: Trace | None = None
     manual: ManualSequential | None = None
     frozen: FrozenBackbone | None = None
@@ -159,7 +166,9 @@ class Gradients:
         other = FlatModule(
             module, flat.precision, flat.compile, flat.loss, flat.changed_buffers, flat.call, flat.flushes_subnormals
         )
-        return replace(self, flat=other, trace=trace, manual=None, frozen=None, features=None, narrowings=_Cache())
+        return replace(
+            self, flat=other, trace=trace, manual=None, frozen=None, features=None, unpadded=None, narrowings=_Cache()
+        )
 
     def for_thread(self) -> Gradients:
         """Return a copy with a module of its own, which shares nothing that training changes."""

@@ -8,8 +8,9 @@ itself. A block that was not kept is computed again with the same bits, so resul
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +21,7 @@ from torch.utils._pytree import tree_leaves
 
 from fedsim.core.process import cores, usable_memory
 from fedsim.core.randomness import has_drawn, seeded
-from fedsim.data.batching.batches import Inputs, moved, tensors_in
+from fedsim.data.batching.batches import Inputs, map_tensors, moved, tensors_in
 from fedsim.data.batching.examples import Examples
 from fedsim.data.hashing import content_sha256
 from fedsim.problems.gradients.backbone import Backbone, Features, NotKeptError, find_backbone
@@ -29,6 +30,7 @@ from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.frozen import huggingface_packages
 from fedsim.problems.torch_modules.modules import computing_in
+from fedsim.problems.torch_modules.text_batches import WithoutProducts, shortened, text_arguments
 
 _Read = Callable[[Tensor], tuple[Any, Tensor]]
 
@@ -103,18 +105,23 @@ class FrozenBackbone:
         examples: all training examples.
         read: returns the inputs and targets in some rows of them.
         why_not: a reason for which training cannot keep features; empty if none is known.
+        takes_short_texts: whether the trials may shorten the examples.
 
     Attributes:
         remarks: lines for ``run.log``.
     """
 
-    def __init__(self, flat: FlatModule, examples: Tensor | Examples, read: _Read, why_not: str) -> None:
+    def __init__(
+        self, flat: FlatModule, examples: Tensor | Examples, read: _Read, why_not: str, takes_short_texts: bool
+    ) -> None:
         self.in_training: Backbone | None = None
         self.in_evaluation: Backbone | None = None
         self._store = _Store()
         rows = torch.linspace(0, len(examples) - 1, _TRIED).long()
-        batch = read(rows)
-        find = partial(find_backbone, flat.module, flat.call, flat.changed_buffers, batch)
+        batch = tried = read(rows)
+        if takes_short_texts:
+            tried = shortened(flat.module, *batch, count=_TRIED)
+        find = partial(find_backbone, flat.module, flat.call, flat.changed_buffers, tried)
         values = tree_leaves((batch[0].args, dict(batch[0].kwargs)) if isinstance(batch[0], Inputs) else batch[0])
         try:
             if not all(isinstance(each, Tensor) for each in values):
@@ -123,7 +130,10 @@ class FrozenBackbone:
                 self.in_evaluation = find(None)
             if why_not := why_not or _why_not_lazy(examples, rows):
                 raise NotKeptError(why_not)
-            self.in_training = find([read(each) for each in torch.split(rows, 1)])
+            singles = [read(each) for each in torch.split(rows, 1)]
+            if takes_short_texts:
+                singles = _single_texts(tried, is_padded=any(_shapes(x) != _shapes(batch[0]) for x, _ in singles))
+            self.in_training = find(singles)
         except NotKeptError as error:
             why_not = str(error)
         self.remarks: tuple[str, ...] = ()
@@ -133,7 +143,7 @@ class FrozenBackbone:
             self.remarks += (f"evaluations keep the inputs of '{self.in_evaluation.head}', the frozen features",)
         self.ignores_padding, self.example_bytes = False, 0
         if self.in_training is not None:
-            with seeded(0):
+            with seeded(0), WithoutProducts() if takes_short_texts else nullcontext():
                 features = _block(self.in_training, flat.module, flat.call, *batch).features or ()
             has_mask = isinstance(batch[0], Inputs) and "attention_mask" in batch[0].kwargs
             is_pooled = [each.ndim for each in features] == [2]
@@ -156,6 +166,21 @@ class FrozenBackbone:
             return forward()
         copies = tuple(each.to(device, copy=True) for each in features)  # the head may overwrite its inputs
         return self.in_evaluation.using(flat.module, forward, inputs, copies)
+
+
+def _single_texts(batch: tuple[Any, Tensor], is_padded: bool) -> list[tuple[Any, Tensor]]:
+    """Return each text of a short batch alone; without padding if the data pad only to the longest text of a batch."""
+    singles = []
+    for row in range(len(batch[1])):
+        inputs, targets = map_tensors(batch, itemgetter(slice(row, row + 1)))
+        mask = (text_arguments(inputs) or {}).get("attention_mask")
+        if is_padded and mask is not None:
+            without_padding = itemgetter((slice(None), slice(int(mask.count_nonzero()))))
+            inputs = map_tensors(inputs, without_padding)
+            if targets.shape == mask.shape:
+                targets = without_padding(targets)
+        singles.append((inputs, targets))
+    return singles
 
 
 def _why_not_lazy(examples: Tensor | Examples, rows: Tensor) -> str:

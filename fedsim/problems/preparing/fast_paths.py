@@ -15,7 +15,6 @@ from torch.func import functional_call
 from fedsim.problems.checks.copy_checks import CopyCheck
 from fedsim.problems.examples.client_examples import ClientExamples
 from fedsim.problems.gradients.backbone import frozen_weights
-from fedsim.problems.gradients.flat_module import FlatModule
 from fedsim.problems.gradients.gradients import Gradients
 from fedsim.problems.gradients.kept_features import FrozenBackbone
 from fedsim.problems.gradients.stackable import StackableModule
@@ -120,7 +119,7 @@ def stackable_of(
         return None
     if not flat.loss.by_example or not gradients.returns_outputs:
         return None
-    copies = CopyCheck(flat, examples.training, settings.micro_batch)
+    copies = CopyCheck(flat, examples.training, settings.micro_batch, gradients.takes_short_texts)
     if copies.fault(through=lambda module, tensors: partial(functional_call, module, tensors)):
         return None  # vmap would miss a parameter that a closure or a list holds
     return StackableModule(
@@ -136,10 +135,10 @@ def stackable_of(
 
 
 def find_backbone(
-    flat: FlatModule, settings: ModelSettings, examples: ClientExamples, has_own_gradients: bool
+    gradients: Gradients, settings: ModelSettings, examples: ClientExamples, has_own_gradients: bool
 ) -> FrozenBackbone | None:
     """Try whether the features of a module's frozen part can be kept; None if it has no frozen weights."""
-    if not frozen_weights(flat.module):
+    if not frozen_weights(gradients.flat.module):
         return None
     why_not = ""
     if examples.augment:
@@ -148,4 +147,6 @@ def find_backbone(
         why_not = "problem.compile=true compiles the whole model"
     elif has_own_gradients:
         why_not = "the problem has its own gradients or examples"
-    return FrozenBackbone(flat, examples.train_x, examples.training.read, why_not)
+    return FrozenBackbone(
+        gradients.flat, examples.train_x, examples.training.read, why_not, gradients.takes_short_texts
+    )

@@ -18,8 +18,9 @@ from fedsim.problems.checks.further_outputs import FurtherOutputsError
 from fedsim.problems.checks.module_mistakes import check_logits
 from fedsim.problems.checks.tensor_checks import check_dtypes, check_overlaps
 from fedsim.problems.checks.trial_traces import undo_trials
-from fedsim.problems.evaluating.evaluation_batches import BatchLimit, try_evaluation
-from fedsim.problems.evaluating.evaluator import ForwardCost, forward_cost
+from fedsim.problems.evaluating.evaluation_batches import BatchLimit
+from fedsim.problems.evaluating.evaluator import ForwardCost
+from fedsim.problems.evaluating.pass_sizes import measure_pass
 from fedsim.problems.evaluating.problem_evaluation import ProblemEvaluation
 from fedsim.problems.given.options import PreparationOptions
 from fedsim.problems.given.origins import is_users_model
@@ -95,11 +96,10 @@ def prepare_module(
 
     # Measure the forward pass.
     call, (examples, targets) = tried.call, tried.batch
-    limit, returns_outputs = try_evaluation(module, call, examples, targets)
+    limit, cost, returns_outputs = tried.whole_sizes or measure_pass(module, call, examples, targets)
     if returns_outputs and call.output is not None:
         check_output_is_used(module, call, examples, targets)
         returns_outputs = False
-    cost = forward_cost(module, call, examples, targets)
 
     # Undo what the trials have changed. That also shows which buffers training changes.
     initialised_from_data = _keeps_first_change(module, weights_before, tried)
@@ -117,7 +117,8 @@ def prepare_module(
 
     flat = FlatModule(module, settings.precision, settings.compile, tried.loss, changed_buffers, call)
     loss = "model" if call.own_loss else settings.loss
-    gradients = Gradients(flat, loss, (), "of its preparation", returns_outputs, initialised_from_data)
+    is_short = tried.whole_sizes is not None
+    gradients = Gradients(flat, loss, (), "of its preparation", returns_outputs, initialised_from_data, is_short)
     model = PreparedModel(gradients, initial=flat.values.clone())
     return PreparedModule(model, tried, train_x, test_x, flat.batch(examples, targets), limit, cost)
 

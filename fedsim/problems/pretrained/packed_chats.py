@@ -27,6 +27,20 @@ def accept_packed_rows(module: nn.Module) -> None:
     module.register_forward_hook(_pack, with_kwargs=True)
 
 
+def one_sequence_per_row(
+    module: nn.Module, named: dict[str, Tensor], labels: Tensor
+) -> tuple[dict[str, Tensor], Tensor]:
+    """Return the inputs and labels as the hooks would give them to the model, which then have nothing left to do."""
+    if _unpack not in module._forward_pre_hooks.values():
+        return named, labels
+    changed = _unpack(module, (), named | {"labels": labels})
+    if changed is None:
+        return named, labels
+    unpacked = dict(changed[1])
+    labels = unpacked.pop("labels")
+    return unpacked, labels
+
+
 def _unpack(_: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]] | None:
     mask = kwargs.get("attention_mask")
     if mask is None or (most := int(mask.max())) <= 1:

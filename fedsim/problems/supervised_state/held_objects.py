@@ -134,7 +134,8 @@ def evaluator_of(problem: Supervised) -> Evaluator:
 
 def copy_check_of(problem: Supervised) -> CopyCheck:
     """Return the check of the copies of a prepared problem's module."""
-    return CopyCheck(gradients_of(problem).flat, examples_of(problem).training, problem.micro_batch)
+    gradients = gradients_of(problem)
+    return CopyCheck(gradients.flat, examples_of(problem).training, problem.micro_batch, gradients.takes_short_texts)
 
 
 def client_batch(problem: Supervised, client: int, batch: Tensor, seed: int | None = None) -> tuple[Any, Tensor]:

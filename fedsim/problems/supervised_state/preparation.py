@@ -33,6 +33,7 @@ from fedsim.problems.preparing.interface import interface_of
 from fedsim.problems.preparing.model_division import divide_model
 from fedsim.problems.preparing.model_settings import output_count
 from fedsim.problems.preparing.module_preparation import PreparedModule, prepare_module, with_module
+from fedsim.problems.preparing.unpadding import with_unpadded_call
 from fedsim.problems.supervised_state.held_objects import (
     GRADIENT_METHODS,
     choose_client_tests,
@@ -133,6 +134,8 @@ def _prepare_one_model(problem: Supervised, as_read: Dataset, randomness: Random
     _find_interface(problem, as_read, output_count(problem, data))
     _try_metrics(problem, forms)
     problem._find_backbone()
+    is_wanted, draws = options_of(problem).unpadded, problem.draws_random_numbers
+    set_gradients(problem, with_unpadded_call(gradients_of(problem), prepared.trial, is_wanted, draws))
 
 
 def _fit_data(problem: Supervised, data: Dataset) -> Dataset:
@@ -234,18 +237,19 @@ def _try_metrics(problem: Supervised, forms: FormChoice) -> None:
     if tried.entries or problem.better is not None:  # it may have been assigned since the constructor
         renew_target(problem)
     problem._encoding = forms.recorded_in(problem._encoding)
-    _add_unhashed_remarks(problem, forms.remarks)
+    add_unhashed_remarks(problem, forms.remarks)
 
 
 def find_backbone(problem: Supervised) -> None:
     """Try whether features of a frozen backbone can be kept. Adds to ``remarks``."""
     gradients, has_own = gradients_of(problem), redefines_any(problem, *GRADIENT_METHODS)
-    frozen = fast_paths.find_backbone(gradients.flat, problem, examples_of(problem), has_own)
+    frozen = fast_paths.find_backbone(gradients, problem, examples_of(problem), has_own)
     if frozen is not None:
         set_gradients(problem, replace(gradients, frozen=frozen))
-        _add_unhashed_remarks(problem, frozen.remarks)
+        add_unhashed_remarks(problem, frozen.remarks)
 
 
-def _add_unhashed_remarks(problem: Supervised, remarks: Sequence[str]) -> None:
+def add_unhashed_remarks(problem: Supervised, remarks: Sequence[str]) -> None:
+    """Add lines for ``run.log`` on which the hash of a user's problem must not depend."""
     problem.remarks = (*problem.remarks, *remarks)
     problem._unhashed_remarks += tuple(remarks)

@@ -241,20 +241,23 @@ def _is_causal(call: ModuleCall, module: nn.Module, inputs: Any, targets: Tensor
     if targets.ndim != 2 or targets.dtype is not torch.int64 or targets.shape[1] < 2:
         return False
 
+    def loss_with(others: Tensor, first_two: tuple[int, int]) -> Any:
+        labels = others.clone()
+        labels[0, :2] = torch.tensor(first_two)
+        return part_of(_attempt(call, module, inputs, labels), "loss")
+
     # Without other labels than two, the change of one is not lost in the rounding of a mean.
     others = torch.full_like(targets, IGNORED)
-    if isinstance(_attempt(call, module, inputs, others), Exception):  # the module has another mark for padding
+    before = loss_with(others, (0, 0))
+    if before is None:  # the module has another mark for padding
         others = targets
+        before = loss_with(others, (0, 0))
 
-    def depends_on(position: int) -> bool:
-        labels = others.clone()
-        labels[0, :2] = 0
-        before = part_of(_attempt(call, module, inputs, labels.clone()), "loss")
-        labels[0, position] = 1
-        after = part_of(_attempt(call, module, inputs, labels), "loss")
-        return before is None or after is None or not torch.equal(before, after)
+    def stays_with(first_two: tuple[int, int]) -> bool:
+        after = loss_with(others, first_two)
+        return before is not None and after is not None and torch.equal(before, after)
 
-    return not depends_on(0) and depends_on(1)
+    return stays_with((1, 0)) and not stays_with((0, 1))
 
 
 def described(inputs: Any) -> str:

@@ -16,7 +16,8 @@ from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
-from fedsim.problems.torch_modules.modules import copy_module
+from fedsim.problems.torch_modules.module_checks import restore_values, trained_values
+from fedsim.problems.torch_modules.text_batches import shortened
 
 CONFIRMING_EXAMPLES = 64
 
@@ -51,7 +52,7 @@ def without_second_shift(module: nn.Module, call: ModuleCall, inputs: Any, label
 
 def check_targets_unseen(
     module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, classes_first: bool,
-    read_more: Callable[[], tuple[Any, Tensor]],
+    read_more: Callable[[], tuple[Any, Tensor]], shortens: bool = False,
 ) -> None:  # fmt: skip
     """Reject a language model whose outputs depend on their targets.
 
@@ -61,6 +62,7 @@ def check_targets_unseen(
         inputs, labels: a few examples.
         classes_first: whether the outputs are ``[n, classes, positions]``.
         read_more: returns ``CONFIRMING_EXAMPLES`` examples, since a few tags may equal the next tokens by chance.
+        shortens: whether the module is called with shortened texts.
     """
     tokens, name = tokens_in(inputs), type(getattr(module, "get_base_model", lambda: module)()).__name__
     offset, is_pretrained = label_offset(tokens, labels), is_huggingface(module)
@@ -77,7 +79,7 @@ def check_targets_unseen(
         if not is_pretrained:  # such as an autoencoder
             return
         problem = "gets the tokens as labels, and does not shift them"
-    elif _sees_later_tokens(module, call, inputs, labels, tokens, classes_first):
+    elif _sees_later_tokens(module, call, inputs, labels, classes_first, shortens):
         problem = "is not causal, its outputs depend on later tokens"
     else:
         return
@@ -91,10 +93,13 @@ def check_targets_unseen(
 
 
 def _sees_later_tokens(
-    module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, tokens: Tensor, classes_first: bool
+    module: nn.Module, call: ModuleCall, inputs: Any, labels: Tensor, classes_first: bool, shortens: bool
 ) -> bool:
     """Return whether the first output with a target changes with the tokens after it. A prompt may be read at once."""
-    module = copy_module(module, share_frozen=True)  # a forward pass may change weights
+    if shortens:
+        inputs, labels = shortened(module, inputs, labels)
+    tokens = tokens_in(inputs)
+    assert tokens is not None
 
     def outputs(given: Tensor) -> Any:
         with seeded(0), evaluation_without_trace(module):
@@ -108,7 +113,9 @@ def _sees_later_tokens(
         return False
     rows, first = has_target.any(1), has_target.int().argmax(1)
     others = torch.where(tokens == tokens.max(), tokens.min(), tokens.max())
+    weights = trained_values(module)  # a forward pass may change them
     before, after = outputs(tokens), outputs(others.where(torch.arange(tokens.shape[1]) > first[:, None], tokens))
+    restore_values(module, weights)
     if not isinstance(before, Tensor) or before.shape[:2] != tokens.shape:
         return False
     changes = (after - before).abs().reshape(*tokens.shape, -1).amax(2).float()

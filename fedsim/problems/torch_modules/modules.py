@@ -23,6 +23,9 @@ from fedsim.problems.torch_modules.scripted import is_scripted
 PRECISIONS = ("float32", "bfloat16")
 """Precisions of forward passes in training. The dtype of parameters and gradients does not change."""
 
+_LIBRARIES = ("fedsim", "torch", "transformers", "peft")
+"""Packages whose layers and hooks only compute, so that they need not see each step as a whole."""
+
 _GLOBAL_HOOKS = (
     "_global_forward_pre_hooks", "_global_forward_hooks", "_global_backward_pre_hooks", "_global_backward_hooks",
 )  # fmt: skip
@@ -271,6 +274,32 @@ def has_gradient_hooks(module: nn.Module) -> bool:
         return True
     parts = module.modules()
     return any(parameter_hooks(module)) or any(each._backward_hooks or each._backward_pre_hooks for each in parts)
+
+
+def has_users_hooks(module: nn.Module) -> bool:
+    """Whether hooks from outside the ``_LIBRARIES`` see the inputs, outputs or their gradients of any layer."""
+    if global_hooks():
+        return True
+    for part in module.modules():
+        for hooks in (part._forward_hooks, part._forward_pre_hooks, part._backward_hooks, part._backward_pre_hooks):
+            if hooks and not all(map(_is_of_library, hooks.values())):
+                return True
+    return False
+
+
+def has_users_layers(module: nn.Module) -> bool:
+    """Whether the class of any layer, or a function in one of its attributes, is from outside the ``_LIBRARIES``."""
+    for part in module.modules():
+        functions = (each for each in vars(part).values() if callable(each))
+        if not all(map(_is_of_library, (type(part), *functions))):
+            return True
+    return False
+
+
+def _is_of_library(code: Any) -> bool:
+    while isinstance(code, partial):
+        code = code.func
+    return str(getattr(code, "__module__", "")).partition(".")[0] in _LIBRARIES
 
 
 def global_hooks() -> list[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -11,7 +12,9 @@ from torch.nn.parameter import is_lazy
 from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
 from fedsim.problems.torch_modules.calls import ModuleCall, call_by_signature, find_call, label_argument
+from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
+from fedsim.problems.torch_modules.text_batches import WithoutProducts
 
 
 def floating_dtype(module: nn.Module) -> torch.dtype:
@@ -84,7 +87,7 @@ def _some_examples(train: Tensor, test: Tensor) -> Tensor:
 def _can_run(module: nn.Module, x: Tensor) -> bool:
     """Whether a forward pass for examples ``x`` raises no exception."""
     try:
-        with torch.no_grad():
+        with torch.no_grad(), WithoutProducts() if is_huggingface(module) else nullcontext():
             copy_module(module, share_frozen=True)(x)
     except Exception:  # user code may raise anything
         return False

@@ -132,7 +132,7 @@ class ExamplesAtServer(ServerExamples):
         if architecture not in self._models:
             self._prepare_model(architecture)
         flat = self._on_device.get(architecture, gradients_of(problem).flat)
-        batching = evaluator_of(problem).batching
+        batching = evaluator_of(problem).padded_batching
         if largest_batch is not None:
             batching = batching.at_most(largest_batch)
         if rows is None:
