@@ -6,6 +6,8 @@ zeros, makes it in the client's model. The result depends only on the weights, a
 
 from __future__ import annotations
 
+from itertools import starmap
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -33,8 +35,7 @@ def may_change_weights(problem: Problem) -> bool:
 
 def constrained(problem: Supervised, x: Tensor, client: int, seed: int) -> Tensor:
     """Return the weights ``[d]`` after a pass from ``x`` over zeros in the shape of one of a client's examples."""
-    inputs, targets = client_batch(problem, client, _FIRST)
-    return _after_pass(problem, x, map_tensors(inputs, torch.zeros_like), torch.zeros_like(targets), seed)
+    return _after_pass(problem, x, *map_tensors(client_batch(problem, client, _FIRST), torch.zeros_like), seed)
 
 
 def _after_pass(problem: Supervised, x: Tensor, inputs: object, targets: Tensor, seed: int) -> Tensor:
@@ -51,12 +52,14 @@ def changed_by_examples(problem: Supervised) -> str | None:
     """Try a few examples, and return the name of a weight whose change in a pass depends on them; None if none does."""
     client, layout = int(problem.samples.argmax()), gradients_of(problem).flat.layout
     positions = np.unique(np.linspace(0, problem.samples[client] - 1, 8).astype(np.int64))
-    batches = [client_batch(problem, client, each) for each in torch.from_numpy(positions).unsqueeze(1)]
+    singles = (client_batch(problem, client, each) for each in torch.from_numpy(positions).unsqueeze(1))
+    batches = list(starmap(gradients_of(problem).for_trial, singles))
+    zeros = map_tensors(batches[0], torch.zeros_like)
     signs = torch.from_numpy(Randomness(0)("trial weights").uniform(layout.size) - 0.5).sign().to(layout.dtype)
     initial = problem.initial() if problem.sharing is None else problem.sharing.whole(problem.initial())
     for distance in (0, 0.1, 100):  # a limit may only take effect when the weights have grown
         x = initial + distance * signs
-        public = layout.split(constrained(problem, x, client, 0))
+        public = layout.split(_after_pass(problem, x, *zeros, 0))
         for batch in batches:
             for name, values in layout.split(_after_pass(problem, x, *batch, 0)).items():
                 if not same_values(values, public[name]):

@@ -11,17 +11,15 @@ from fedsim.core.errors import ConfigError
 from fedsim.problems.evaluating.example_sets import ExampleSet
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.copy_trial import REMEDY, Through, copy_fault, has_own_code
-from fedsim.problems.gradients.flat_module import FlatModule
-from fedsim.problems.torch_modules.text_batches import shortened
+from fedsim.problems.gradients.gradients import Gradients
 
 
 class CopyCheck(NamedTuple):
     """A module, and the training examples on which its copies are tried."""
 
-    flat: FlatModule
+    gradients: Gradients
     examples: ExampleSet
     micro_batch: int | None
-    takes_short_texts: bool
 
     def check(self, module: nn.Module | None = None, use: str = "a copy is trained") -> None:
         """Raise :class:`ConfigError` if :meth:`fault` finds one. ``use`` says why that matters."""
@@ -30,10 +28,10 @@ class CopyCheck(NamedTuple):
             raise ConfigError(f"model: {fault}, and {use}; {REMEDY}")
 
     def fault(self, through: Through | None = None, module: nn.Module | None = None) -> str:
-        """Return :func:`copy_fault` for ``module``, by default that of ``flat``; empty if it has no code of a user."""
+        """Return :func:`copy_fault` for ``module``, by default the prepared one; empty if it has no code of a user."""
         if module is None:
-            module = self.flat.module
-        if not has_own_code(module, self.flat.loss):
+            module = self.gradients.flat.module
+        if not has_own_code(module, self.gradients.flat.loss):
             return ""
         batch = self.small_batch()
         if batch is None:
@@ -47,6 +45,4 @@ class CopyCheck(NamedTuple):
             pair = self.examples.read(self.examples.placed(torch.tensor(rows)))
         except ConfigError:  # it comes again if a task needs these examples
             return None
-        if self.takes_short_texts:
-            pair = shortened(self.flat.module, *pair)
-        return self.flat.batch(*pair)
+        return self.gradients.flat.batch(*self.gradients.for_trial(*pair))

@@ -39,6 +39,7 @@ from fedsim.problems.manual_layers.restricted import UntraceableError
 from fedsim.problems.manual_layers.tracing import Trace, trace
 from fedsim.problems.scoring.measures import MeasureFunction
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
+from fedsim.problems.torch_modules.text_batches import shortened
 from fedsim.problems.unpadded.call import UnpaddedCall
 
 
@@ -84,6 +85,12 @@ class Gradients:
     frozen: FrozenBackbone | None = None
     features: TrainingFeatures | None = None
     narrowings: dict[Any, Any] = field(default_factory=_Cache)
+
+    def for_trial(self, inputs: Any, targets: Tensor) -> tuple[Any, Tensor]:
+        """Return the examples of a batch as a check before the run takes them: shortened, if they are texts."""
+        if self.takes_short_texts:
+            return shortened(self.flat.module, inputs, targets, count=len(targets))
+        return inputs, targets
 
     # ---- the choice of layers --------------------------------------------------------------------
 

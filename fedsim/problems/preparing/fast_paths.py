@@ -119,7 +119,7 @@ def stackable_of(
         return None
     if not flat.loss.by_example or not gradients.returns_outputs:
         return None
-    copies = CopyCheck(flat, examples.training, settings.micro_batch, gradients.takes_short_texts)
+    copies = CopyCheck(gradients, examples.training, settings.micro_batch)
     if copies.fault(through=lambda module, tensors: partial(functional_call, module, tensors)):
         return None  # vmap would miss a parameter that a closure or a list holds
     return StackableModule(

@@ -134,8 +134,7 @@ def evaluator_of(problem: Supervised) -> Evaluator:
 
 def copy_check_of(problem: Supervised) -> CopyCheck:
     """Return the check of the copies of a prepared problem's module."""
-    gradients = gradients_of(problem)
-    return CopyCheck(gradients.flat, examples_of(problem).training, problem.micro_batch, gradients.takes_short_texts)
+    return CopyCheck(gradients_of(problem), examples_of(problem).training, problem.micro_batch)
 
 
 def client_batch(problem: Supervised, client: int, batch: Tensor, seed: int | None = None) -> tuple[Any, Tensor]:

@@ -16,6 +16,7 @@ from fedsim.data.batching.batches import Inputs
 from fedsim.problems.gradients.backbone import NotKeptError, find_backbone
 from fedsim.problems.supervised_state.held_objects import evaluation_of, gradients_of
 from fedsim.problems.torch_modules.text_batches import shortened
+from fedsim.training.constraints import changed_by_examples
 
 pytestmark = needs("peft")
 
@@ -54,6 +55,16 @@ def test_all_checks_cost_less_than_a_plain_step(task, make, settings):
     with Products() as step:
         model(**Collate()(examples)).loss.backward()
     assert checks.multiplications < step.multiplications
+
+
+def test_the_check_of_private_steps_costs_less_than_a_plain_step():
+    model, examples = model_for("bert", CLASSES), examples_for(CLASSES, LONG)
+    problem = prepared(model, examples)
+    with Products() as check:
+        assert changed_by_examples(problem) is None
+    with Products() as step:
+        model(**Collate()(examples)).loss.backward()
+    assert check.multiplications < 0.5 * step.multiplications
 
 
 @pytest.mark.parametrize("side", ["left", "right"])
