@@ -35,13 +35,13 @@ def may_change_weights(problem: Problem) -> bool:
 
 def constrained(problem: Supervised, x: Tensor, client: int, seed: int) -> Tensor:
     """Return the weights ``[d]`` after a pass from ``x`` over zeros in the shape of one of a client's examples."""
-    return _after_pass(problem, x, *map_tensors(client_batch(problem, client, _FIRST), torch.zeros_like), seed)
+    return _after_pass(problem, x, map_tensors(client_batch(problem, client, _FIRST), torch.zeros_like), seed)
 
 
-def _after_pass(problem: Supervised, x: Tensor, inputs: object, targets: Tensor, seed: int) -> Tensor:
+def _after_pass(problem: Supervised, x: Tensor, batch: tuple[object, Tensor], seed: int) -> Tensor:
     x = x.detach().clone()
     try:
-        gradients_of(problem).flat.gradient(x, inputs, targets, seed)
+        gradients_of(problem).flat.gradient(x, *batch, seed)
     except Exception as error:  # a module may fail for zeros, such as a length of 0; the trial finds if this matters
         if is_gpu_failure(error):
             raise
@@ -59,9 +59,9 @@ def changed_by_examples(problem: Supervised) -> str | None:
     initial = problem.initial() if problem.sharing is None else problem.sharing.whole(problem.initial())
     for distance in (0, 0.1, 100):  # a limit may only take effect when the weights have grown
         x = initial + distance * signs
-        public = layout.split(_after_pass(problem, x, *zeros, 0))
+        public = layout.split(_after_pass(problem, x, zeros, 0))
         for batch in batches:
-            for name, values in layout.split(_after_pass(problem, x, *batch, 0)).items():
+            for name, values in layout.split(_after_pass(problem, x, batch, 0)).items():
                 if not same_values(values, public[name]):
                     return name
     return None

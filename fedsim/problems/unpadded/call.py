@@ -93,7 +93,7 @@ class UnpaddedCall:
         positions = torch.arange(tokens.shape[1]).expand(tokens.shape)
         if self.head is Head.FIRST:
             return positions == 0
-        padding = transformer_of(module).config.pad_token_id
+        padding: int | None = transformer_of(module).config.pad_token_id
         if padding is None:
             return positions == tokens.shape[1] - 1
         return positions == (positions * (tokens.cpu() != padding)).amax(1, keepdim=True)

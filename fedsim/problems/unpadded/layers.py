@@ -119,4 +119,4 @@ def _in_groups(x: Tensor, tokens: Tensor, groups: list[tuple[Tensor, slice]]) ->
     """Convert ``[1, heads, k, width]`` to ``[rows, heads, positions, width]`` for the rows and positions of groups."""
     shapes = [(len(rows), positions.stop - positions.start) for rows, positions in groups]
     parts = torch.split(x.squeeze(0).transpose(0, 1).index_select(0, tokens), list(map(prod, shapes)))
-    return [part.unflatten(0, shape).transpose(1, 2) for part, shape in zip(parts, shapes, strict=True)]
+    return [torch.unflatten(part, 0, shape).transpose(1, 2) for part, shape in zip(parts, shapes, strict=True)]

@@ -82,10 +82,10 @@ def choose_places(
     identities = all_places
     if shares_prefixes:
         identities = _prefix_numbers(tokens.where(is_real, -1 - tokens))
-    distinct, numbers = identities[is_needed].unique(return_inverse=True)
+    distinct, numbers = torch.unique(identities[is_needed], return_inverse=True)
     computed = torch.zeros_like(distinct).scatter_reduce_(0, numbers, needed, "amin", include_self=False)
     sources = torch.zeros(tokens.numel(), dtype=torch.int64).index_copy_(0, needed, numbers)
-    used = sources[is_used.flatten()].unique()
+    used = torch.unique(sources[is_used.flatten()])
 
     is_computed = torch.zeros(tokens.numel(), dtype=torch.bool).index_fill_(0, computed, True).view(tokens.shape)
     rows_in_group = len(tokens)  # on a GPU, each further call has to be launched
@@ -109,7 +109,7 @@ def choose_places(
 
 def _prefix_numbers(tokens: Tensor) -> Tensor:
     """Return numbers ``[n, t]`` that are equal for the places up to which two rows are equal."""
-    rows, row_numbers = tokens.unique(dim=0, return_inverse=True)  # sorted, so rows that begin alike are neighbours
+    rows, row_numbers = torch.unique(tokens, dim=0, return_inverse=True)  # sorted: rows that begin alike are neighbours
     differs = torch.ones_like(rows, dtype=torch.bool)
     differs[1:] = (rows[1:] != rows[:-1]).cumsum(1) > 0
     places = torch.arange(rows.numel()).view(rows.shape)
