@@ -6,7 +6,7 @@ A batch has ``n`` rows of ``t`` positions, of which ``m`` have a label. The voca
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,7 +24,10 @@ from fedsim.problems.torch_modules.replaced import Replaced
 from fedsim.problems.torch_modules.text_batches import text_arguments
 from fedsim.problems.unpadded.architectures import Head, transformer_of
 from fedsim.problems.unpadded.layers import packed_layers
-from fedsim.problems.unpadded.places import Places, choose_places
+from fedsim.problems.unpadded.places import choose_places
+
+COST_OF_PACKING = 0.05
+"""The share of a pass that the copies take. A batch with fewer unused places, such as blocks of text, is not packed."""
 
 
 @dataclass(frozen=True)
@@ -61,10 +64,7 @@ class UnpaddedCall:
         if not is_used.any():
             return self.plain(module, inputs, targets)
 
-        with ExitStack() as stack:
-            if self.layers is not None:
-                layers: Any = module.get_submodule(self.layers)
-                stack.enter_context(packed_layers(list(layers), self._places(module, named, is_used)))
+        with self._with_packed_layers(module, named, is_used):
             if self.head is Head.VOCABULARY:
                 return self._with_labelled_logits(module, named, labels, is_used)
             returned = self._called(module, named, labels)
@@ -98,14 +98,21 @@ class UnpaddedCall:
             return positions == tokens.shape[1] - 1
         return positions == (positions * (tokens.cpu() != padding)).amax(1, keepdim=True)
 
-    def _places(self, module: nn.Module, named: dict[str, Tensor], is_used: Tensor) -> Places:
+    def _with_packed_layers(
+        self, module: nn.Module, named: dict[str, Tensor], is_used: Tensor
+    ) -> AbstractContextManager[None]:
+        if self.layers is None:
+            return nullcontext()
         tokens = named["input_ids"]
         is_real = torch.ones_like(is_used)
         if "attention_mask" in named:
             is_real = named["attention_mask"].cpu() != 0
         draws = self.has_dropout and module.training
         shares_prefixes = self.is_causal and not draws and "token_type_ids" not in named
-        return choose_places(tokens.cpu(), is_real, is_used, self.is_causal, shares_prefixes, tokens.device)
+        places = choose_places(tokens.cpu(), is_real, is_used, self.is_causal, shares_prefixes, tokens.device)
+        if len(places.used) > (1 - COST_OF_PACKING) * tokens.numel():
+            return nullcontext()
+        return packed_layers(list(module.get_submodule(self.layers).children()), places)
 
     def _with_labelled_logits(
         self, module: nn.Module, named: dict[str, Any], labels: Tensor, is_used: Tensor

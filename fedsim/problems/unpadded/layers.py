@@ -91,20 +91,19 @@ class _PackedLayer(TorchFunctionMode):
     ) -> Tensor:
         """Take and return packed tensors ``[1, heads, k, width]``. The mask is that of the padded batch."""
         places, results = self._places, []
-        (rows, length), groups = places.shape, places.groups
-        if is_causal:  # torch would align its own mask with the first query of a group
-            attn_mask = torch.ones(1, 1, length, length, dtype=torch.bool, device=query.device).tril()
-        of_queries, of_keys = (
-            [(each.rows, each.queries) for each in groups],
-            [(each.rows, each.keys) for each in groups],
-        )
+        of_queries = [(each.rows, each.queries) for each in places.groups]
+        of_keys = [(each.rows, each.keys) for each in places.groups]
         queries = _in_groups(query, places.queries, of_queries)
         keys, values = (_in_groups(each, places.keys, of_keys) for each in (key, value))
-        for group, q, k, v in zip(groups, queries, keys, values, strict=True):
+        for group, q, k, v in zip(places.groups, queries, keys, values, strict=True):
             mask = None
             if attn_mask is not None:
-                mask = attn_mask.expand(rows, -1, -1, -1)[:, :, group.queries, group.keys].index_select(0, group.rows)
-            result = functional.scaled_dot_product_attention(q, k, v, attn_mask=mask, **options)
+                of_rows = attn_mask.expand(places.shape[0], -1, -1, -1)
+                mask = of_rows[:, :, group.queries, group.keys].index_select(0, group.rows)
+            elif is_causal and group.queries.start:  # torch would align its own mask with the group's first query
+                mask = q.new_ones(q.shape[2], k.shape[2], dtype=torch.bool).tril(group.queries.start)
+            uses_own_mask = is_causal and mask is None
+            result = functional.scaled_dot_product_attention(q, k, v, mask, is_causal=uses_own_mask, **options)
             results.append(result.transpose(1, 2).flatten(0, 1))
         return torch.cat(results).index_select(0, places.results).unsqueeze(0).transpose(1, 2)
 

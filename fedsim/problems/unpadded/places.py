@@ -117,10 +117,15 @@ def _prefix_numbers(tokens: Tensor) -> Tensor:
 
 
 def _groups(is_computed: Tensor, is_needed: Tensor, size: int) -> list[AttentionGroup]:
-    """Divide the rows that compute any token into groups of at most ``size``, by their lengths."""
+    """Divide the rows that compute any token into groups of ``size``, by their lengths; equal groups are joined."""
     by_length = is_needed.sum(1).argsort(descending=True, stable=True)
-    parts = torch.split(by_length[is_computed.any(1)[by_length]], size)
-    return [AttentionGroup(rows, _span(is_computed[rows]), _span(is_needed[rows])) for rows in parts]
+    groups: list[AttentionGroup] = []
+    for rows in torch.split(by_length[is_computed.any(1)[by_length]], size):
+        queries, keys = _span(is_computed[rows]), _span(is_needed[rows])
+        if groups and (groups[-1].queries, groups[-1].keys) == (queries, keys):
+            rows = torch.cat([groups.pop().rows, rows])
+        groups.append(AttentionGroup(rows, queries, keys))
+    return groups
 
 
 def _span(is_marked: Tensor) -> slice:

@@ -125,6 +125,17 @@ def test_other_batches(kind, task, case):
     assert_plain_results(model_for(kind, task), examples, Collate(length=20 * (case == "fixed length")))
 
 
+@pytest.mark.parametrize(("skipped", "rows"), [(0, 2 * 50 - 2 - 4), (4, 2 * 46)])
+def test_texts_with_labels_on_all_tokens_are_packed_only_if_they_share_a_prefix(skipped, rows):
+    texts = [each["input_ids"][skipped:] for each in examples_for(CAUSAL, (50, 50))]
+    model, examples = model_for("llama", CAUSAL), [{"input_ids": each, "labels": each} for each in texts]
+    assert_plain_results(model, examples)
+    problem = prepared(model, examples)
+    with Products() as products:
+        problem.gradient(problem.initial(), 0, None, 0)
+    assert products.rows(48)[0] == rows
+
+
 def test_a_decoder_classifies_by_the_padding_if_it_has_another_token_for_it():
     assert_plain_results(model_for("gpt2", CLASSES, pad_token_id=PADDING - 1), examples_for(CLASSES))
 
