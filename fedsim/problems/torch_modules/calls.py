@@ -91,12 +91,16 @@ class ModuleCall:
     def __call__(self, module: Any, inputs: Any, targets: Tensor) -> Forward:
         """Return the result of a forward pass for a batch."""
         returned = self.returned(module, inputs, targets)
-        outputs = self.outputs_in(returned)
-        if self.shift:  # the targets are shifted, because a slice of the logits would be copied
-            targets = functional.pad(targets[:, 1:], (0, 1), value=IGNORED)
+        outputs, targets = self.outputs_in(returned), self.targets_of_outputs(targets)
         if self.aligns(outputs, targets):
             outputs = outputs.movedim(1, -1) if targets.dtype is torch.int64 else outputs.squeeze(1)
         return Forward(outputs, targets, part_of(returned, "loss").mean() if self.own_loss else None, returned)
+
+    def targets_of_outputs(self, labels: Tensor) -> Tensor:
+        """Return the target of each output. The labels are shifted, because a slice of the logits would be copied."""
+        if self.shift:
+            return functional.pad(labels[:, 1:], (0, 1), value=IGNORED)
+        return labels
 
     def aligns(self, outputs: Any, targets: Tensor) -> bool:
         """Return whether a call moves or drops the second axis of these outputs of the module."""

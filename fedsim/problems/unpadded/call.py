@@ -59,7 +59,7 @@ class UnpaddedCall:
             return self.plain(module, inputs, targets)
         named = {name: each.clone() for name, each in named.items() if name not in self.plain.unused}
         named, labels = one_sequence_per_row(module, named, targets)
-        wanted = self._of_outputs(labels)
+        wanted = self.plain.targets_of_outputs(labels)
         is_used = self._used_positions(module, named["input_ids"], wanted)
         if not is_used.any():
             return self.plain(module, inputs, targets)
@@ -75,16 +75,10 @@ class UnpaddedCall:
         forward = self.for_loss(module, inputs, targets)
         if forward.targets.ndim == targets.ndim:
             return forward
-        counts = (self._of_outputs(targets) != IGNORED).sum(1)
+        counts = (self.plain.targets_of_outputs(targets) != IGNORED).sum(1)
         outputs, labels = (torch.split(each, counts.tolist()) for each in (forward.outputs, forward.targets))
         pad = partial(nn.utils.rnn.pad_sequence, batch_first=True)
         return Forward(pad(list(outputs)), pad(list(labels), padding_value=IGNORED), forward.loss, None)
-
-    def _of_outputs(self, labels: Tensor) -> Tensor:
-        """Return the target of each output."""
-        if self.plain.shift:
-            return functional.pad(labels[:, 1:], (0, 1), value=IGNORED)
-        return labels
 
     def _used_positions(self, module: nn.Module, tokens: Tensor, wanted: Tensor) -> Tensor:
         """Return in main memory whether the head reads each position, ``[n, t]``."""
@@ -123,7 +117,7 @@ class UnpaddedCall:
         """
         model = transformer_of(module)
         places = moved(is_used.flatten().nonzero().squeeze(1), labels.device)
-        wanted = self._of_outputs(labels).flatten().index_select(0, places)
+        wanted = self.plain.targets_of_outputs(labels).flatten().index_select(0, places)
         row_labels = wanted
         if self.plain.shift:  # the model drops the first label, and the last output
             row_labels = functional.pad(wanted, (1, 0), value=IGNORED)

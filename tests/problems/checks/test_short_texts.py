@@ -57,6 +57,26 @@ def test_all_checks_cost_less_than_a_plain_step(task, make, settings):
     assert checks.multiplications < step.multiplications
 
 
+@pytest.mark.parametrize(("kind", "task"), [("bert", CLASSES), ("bert", "TokenClassification"), ("llama", CAUSAL)])
+def test_a_metric_is_tried_on_the_labels_of_all_texts_at_the_cost_of_a_few(kind, task):
+    def metric(outputs, targets):
+        seen.append((outputs.shape[:-1], targets))
+        return 0.0
+
+    model, examples, seen = model_for(kind, task), examples_for(task, LONG * 8), []
+    with Products() as checks:
+        problem = prepared(model, examples, metrics=[metric])
+    with Products() as step:
+        model(**Collate()(examples[:8])).loss.backward()
+    assert checks.multiplications < step.multiplications
+    problem.evaluate(problem.initial())
+    (tried_shape, tried), (shape, targets) = seen[0], seen[-1]
+    assert tried_shape == shape
+    assert torch.equal(tried, targets)
+    with pytest.raises(fedsim.ConfigError, match="fails for 64 examples: ZeroDivisionError"):
+        prepared(model, examples, metrics={"broken": lambda outputs, targets: 1 / 0})
+
+
 def test_the_check_of_private_steps_costs_less_than_a_plain_step():
     model, examples = model_for("bert", CLASSES), examples_for(CLASSES, LONG)
     problem = prepared(model, examples)
