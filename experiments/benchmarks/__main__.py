@@ -23,6 +23,8 @@ from experiments.benchmarks import (
     augmented_steps,
     channels_last,
     clipped_steps,
+    finetuning,
+    finetuning_rows,
     full_size,
     image_folders,
     language_model,
@@ -66,6 +68,7 @@ PARTS = (
     "subnormals",
     "full_size",
     "distilgpt2",
+    *finetuning_rows.ROWS,
     "folders",
     "deployed",
 )
@@ -73,7 +76,7 @@ PARTS = (
 LONG_ONLY = (
     "workers", "link", "machine", *any_class.ROWS, *channels_last.ROWS, "resnet", "methods", "distilgpt2", "folders",
     "clipped", "full_size", "study", "tuned", "W4", "resnet_bn", "resnet_7x7", "vgg", "subnormals", "augmented",
-    "deployed",
+    "deployed", *finetuning_rows.ROWS,
 )  # fmt: skip
 """Parts that the short form measures only if ``--only`` names them."""
 
@@ -81,6 +84,7 @@ EXAMPLES = """examples:
   python -m experiments.benchmarks                          over an hour;  fails below 60 % of a target speed
   python -m experiments.benchmarks --only W1a,W3 --repeats 9
   python -m experiments.benchmarks --only own_cnn,lstm --update experiments/benchmarks/report.md
+  python -m experiments.benchmarks --only finetuning        all rows of pretrained models; needs the hub and --reviews
   python -m experiments.benchmarks --avx2 --repeats 3       as on a processor without AVX-512
   python -m experiments.benchmarks --short                  a minute; fails only if the models disagree
   python -m experiments.benchmarks --flwr-python /path/to/venv/bin/python
@@ -256,7 +260,12 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--only", metavar="PARTS", help=f"some of {','.join(PARTS)}, separated by commas (all)")
+    parser.add_argument(
+        "--only",
+        metavar="PARTS",
+        help=f"some of {','.join(PARTS)}, separated by commas (all); "
+        "finetuning stands for all rows of pretrained models",
+    )
     parser.add_argument(
         "--repeats", type=_positive, metavar="N", help="repeats of each measurement (7; with --short 1)"
     )
@@ -270,14 +279,17 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--pfl-python", metavar="PATH", help="Python of an environment with pfl and torch")
     parser.add_argument("--baseline", type=Path, metavar="DIR", help="for deployed: a folder with fedsim 0.14.0")
+    parser.add_argument(
+        "--reviews",
+        type=Path,
+        default=finetuning_rows.REVIEWS,
+        metavar="DIR",
+        help="for finetuning: the film reviews (%(default)s)",
+    )
     given = parser.parse_args(arguments)
     if given.baseline is not None and not (given.baseline / "fedsim/conf").is_dir():
         parser.error(f"--baseline {given.baseline}: must have an installed fedsim, as from pip install --target")
-    usual = tuple(part for part in PARTS if not (given.short and part in LONG_ONLY))
-    given.only = usual if given.only is None else tuple(given.only.split(","))
-    for part in given.only:
-        if part not in PARTS:
-            parser.error(f"--only {part}: must be some of {','.join(PARTS)}")
+    given.only = _chosen_parts(parser, given)
     for python in (given.flwr_python, given.pfl_python):
         if python is not None and not os.access(python, os.X_OK):
             parser.error(f"{python}: must be an executable Python")
@@ -290,6 +302,24 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     if not sys.platform.startswith("linux"):
         parser.error("needs Linux, to measure the time and memory of other processes")
     return given
+
+
+def _chosen_parts(parser: argparse.ArgumentParser, given: argparse.Namespace) -> tuple[str, ...]:
+    """Return the parts to measure. Without the film reviews, fine-tuning is left out, or rejected if it is named."""
+    if given.only is None:
+        parts = [part for part in PARTS if not (given.short and part in LONG_ONLY)]
+    else:
+        parts = given.only.replace("finetuning", ",".join(finetuning_rows.ROWS)).split(",")
+    for part in parts:
+        if part not in PARTS:
+            parser.error(f"--only {part}: must be some of {','.join(PARTS)}, or finetuning")
+    if (given.reviews / "train.csv").is_file() or finetuning_rows.ROWS.keys().isdisjoint(parts):
+        return tuple(parts)
+    text = f"--reviews {given.reviews}: has no train.csv; run python experiments/finetune/reviews.py {given.reviews}"
+    if given.only is not None:
+        parser.error(text)
+    print(f"Fine-tuning is not measured. {text}", file=sys.stderr)
+    return tuple(part for part in parts if part not in finetuning_rows.ROWS)
 
 
 def _device_in(arguments: Sequence[str] | None) -> str:
@@ -322,7 +352,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     report.add("# Benchmarks")
     with tempfile.TemporaryDirectory() as folder:
         pythons = {name: path for name, path in others.items() if path}
-        measure(report, given.only, effort, pythons, Path(folder), given.baseline)
+        measure(report, given.only, effort, pythons, Path(folder), given.baseline, given.reviews)
     report.add("## Targets", tables.target_table(report.results))
     if given.update is not None:
         report.update(given.update)
@@ -335,7 +365,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def measure(
-    report: Report, parts: Sequence[str], effort: Effort, others: Mapping[str, str], folder: Path, baseline: Path | None
+    report: Report,
+    parts: Sequence[str],
+    effort: Effort,
+    others: Mapping[str, str],
+    folder: Path,
+    baseline: Path | None,
+    reviews: Path,
 ) -> None:
     """Measure some of the ``PARTS``, in the order of the report."""
     if names := [name for name in WORKLOADS if name in parts]:
@@ -380,6 +416,8 @@ def measure(
         full_size.measure_full_size(report, folder / "full_size")
     if "distilgpt2" in parts:
         language_model.measure_language_model(report)
+    if names := [name for name in finetuning_rows.ROWS if name in parts]:
+        finetuning.measure_finetuning(report, names, reviews, short=not effort.seconds)
     if "folders" in parts:
         image_folders.measure_image_folders(report)
     if "deployed" in parts:

@@ -78,9 +78,9 @@ def memory_bytes(processes: list[int]) -> int:
     return total
 
 
-def peak_bytes() -> int:
-    """Return the largest memory that this process has had so far (bytes). getrusage() would include its parent's."""
-    for line in (PROC / "self" / "status").read_text().splitlines():
+def peak_bytes(process: int | str = "self") -> int:
+    """Return the largest memory that a process has had so far (bytes). getrusage() would include its parent's."""
+    for line in (PROC / str(process) / "status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return 1024 * int(line.split()[1])
-    raise OSError("there is no VmHWM in /proc/self/status")
+    raise OSError(f"there is no VmHWM in /proc/{process}/status")

@@ -46,7 +46,7 @@ class Report:
         old = _sections(path.read_text())
         for key, paragraphs in list(self._with_machine().items())[1:]:
             if key in old and key.startswith(
-                ("Speed per core", "People's own models", "Classes", "Channels", "Targets")
+                ("Speed per core", "People's own models", "Classes", "Channels", "Fine-tuning", "Targets")
             ):
                 machines = _machines_of_rows(old[key]) | _machines_of_rows(paragraphs)
                 paragraphs = [paragraphs[0], _merged(old[key][1], paragraphs[1]), *_notes(list(machines.values()))]
@@ -204,15 +204,19 @@ def machine() -> str:
     """Return a description of this machine in one line."""
     cores = len(os.sched_getaffinity(0))
     load = os.getloadavg()[0]
-    # This process may have loaded torch before the limit was set for the contestants.
-    instructions = os.environ.get("ATEN_CPU_CAPABILITY", torch.backends.cpu.get_cpu_capability()).upper()
     return (
-        f"{_processor()}, {instructions}, {cores} cores, load before the start {load:.1f}; "
+        f"{processor()}, {instructions()}, {cores} cores, load before the start {load:.1f}; "
         f"Python {platform.python_version()}, torch {torch.__version__}"
     )
 
 
-def _processor() -> str:
+def instructions() -> str:
+    """Return the vector instructions that the contestants use, such as ``AVX2`` or ``AVX512``."""
+    # This process may have loaded torch before the limit was set for the contestants.
+    return os.environ.get("ATEN_CPU_CAPABILITY", torch.backends.cpu.get_cpu_capability()).upper()
+
+
+def processor() -> str:
     """Return the name of the processor."""
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         key, _, name = line.partition(":")

@@ -47,12 +47,26 @@ OWN_SPEEDS = {
 CLIPPED_SPEEDS = {"FedAvg": 1.0, "FedSAM": 1.0, "SCAFFOLD-M": 1.1, "FedADMM": 1.1}
 """The same for ResNet-18 with weight decay and clipping."""
 
+FINETUNING_SPEEDS = {
+    "minilm_steps": 1.6, "smollm_steps": 1.6, "smollm_evaluation": 1.5, "minilm_run": 1.3, "smollm_run": 1.3,
+    "vit_steps": 0.95, "roberta_steps": 0.95, "t5_steps": 0.95, "long_steps": 0.95, "full_steps": 0.95,
+}  # fmt: skip
+"""The same for pretrained models, relative to a loop with transformers and peft."""
+
+AMD_SPEEDS = {
+    "minilm_steps": 2.5, "smollm_steps": 2.5, "smollm_evaluation": 2.5, "minilm_run": 2.0, "smollm_run": 2.0,
+    "vit_steps": 1.5,
+}  # fmt: skip
+"""The targets that replace these on AMD processors with AVX-512, where fedsim has faster products than torch."""
+
 SERVER_METHODS = ("fedavg", "fedau", "fedbuff", "scaffold_m", "fedadmm", "afa_cd", "afa_cs", "fedcompass")
 """Methods whose memory with a large model is compared with what their algorithms need."""
 
 TARGETS = (
     *(Target(name, f"{name} inline, speed per core", speed, "x naive") for name, speed in SPEEDS.items()),
     *(Target(name, f"{name} inline, speed per core", speed, "x plain") for name, speed in OWN_SPEEDS.items()),
+    *(Target(name, f"{name}, speed per core", speed, "x loop") for name, speed in FINETUNING_SPEEDS.items()),
+    *(Target(f"{x} amd", f"{x} on AMD with AVX-512, per core", speed, "x loop") for x, speed in AMD_SPEEDS.items()),
     Target("private", "DP-SGD on an MLP, speed per core", 2.0, "x Opacus"),
     Target("W1a ray", "W1a, Ray with 2 workers against 1, wall", 1.7, "x"),
     Target("W2a ray", "W2a, Ray with 2 workers against 1, wall", 1.7, "x"),
