@@ -21,7 +21,7 @@ from fedsim.runs.estimates.clock import real_seconds, seconds_when_idle, uses_gp
 from fedsim.runs.estimates.pilot_evaluation import PilotEvaluation
 from fedsim.runs.estimates.pilot_pool import PilotPool
 from fedsim.runs.estimates.run_cost import RunCost
-from fedsim.runs.estimates.space import memory_of_workers, result_bytes
+from fedsim.runs.estimates.space import base_model_bytes, memory_of_workers, result_bytes
 from fedsim.runs.monitoring.progress import completed_share
 from fedsim.runs.preparation.memory import planned_space
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
@@ -159,6 +159,7 @@ class Pilot:
             files=result_bytes(sim, self._checkpoint, end.rows + end.rounds, self._space.state),
             state=self._space.state,
             checkpoints=self._space.checkpoints,
+            base_model=base_model_bytes(sim),
             ends_by="" if is_open else self._ends_by,
             is_open=is_open,
         )

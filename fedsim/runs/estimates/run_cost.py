@@ -18,6 +18,8 @@ class RunCost(NamedTuple):
         files: the size of its results.
         state: the size of one checkpoint.
         checkpoints: the further disk space while it runs.
+        base_model: the size of the saved weights below its adapters, which are not among the ``files``, because the
+            runs of a sweep share them.
         ends_by: the setting that may end it earlier, such as ``target``; empty if there is none.
         is_open: whether its length is unknown, so that the costs are the least possible.
     """
@@ -30,6 +32,7 @@ class RunCost(NamedTuple):
     files: float = 0.0
     state: float = 0.0
     checkpoints: float = 0.0
+    base_model: float = 0.0
     ends_by: str = ""
     is_open: bool = False
 

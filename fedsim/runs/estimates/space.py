@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+from typing import NamedTuple
 
 from fedsim.core.state_dicts import packed
+from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.runs.storage.checkpoint import CheckpointSchedule
 from fedsim.simulation.engine import Simulation
 
@@ -16,12 +18,38 @@ ROW_BYTES = 60
 
 
 def result_bytes(sim: Simulation, checkpoint: CheckpointSchedule, rows: float, state: float) -> float:
-    """Return the size of a complete run's folder, given the rows of its tables and the size of a checkpoint."""
+    """Return the size of a complete run's folder without :func:`base_model_bytes`.
+
+    ``rows`` are those of its tables, and ``state`` is the size of a checkpoint.
+    """
     model = sum(each.nbytes for each in packed(sim.problem.saved_tensors(sim.current.cpu())).tensors.values())
     versions = 2 if sim.evaluation.every and sim.evaluation.best.metric else 1  # the final model and the best one
     models = versions * (1 + sim.clients if checkpoint.own_models else 1)
     size: float = SMALL_FILES + ROW_BYTES * (rows + sim.clients) + models * model
+    size += versions * _pretrained_bytes(sim).own
     return size + state if checkpoint.keep_final else size
+
+
+def base_model_bytes(sim: Simulation) -> int:
+    """Return the size of the weights below peft's adapters, which all folders ``pretrained`` of a sweep share."""
+    return _pretrained_bytes(sim).shared
+
+
+class _Weights(NamedTuple):
+    own: int
+    shared: int
+
+
+def _pretrained_bytes(sim: Simulation) -> _Weights:
+    """Return the size of the weights in a folder ``pretrained``, which only a model of Hugging Face gets."""
+    module = sim.problem.loaded_module(sim.current.cpu())
+    if module is None or not is_huggingface(module):
+        return _Weights(0, 0)
+    total = sum(each.nbytes for each in module.parameters())
+    if not getattr(module, "peft_config", None) or getattr(module, "trains_below_adapters", False):
+        return _Weights(total, 0)
+    frozen = sum(each.nbytes for each in module.parameters() if not each.requires_grad)
+    return _Weights(total - frozen, frozen)
 
 
 def memory_of_workers() -> int:

@@ -141,7 +141,8 @@ def _total(runs: Sequence[Remaining], at_once: int, seconds: float) -> Total:
         return max((sum(heapq.nlargest(at_once, sizes)) for sizes in by_stage.values()), default=0.0)
 
     steps = round(sum(each.share * each.cost.steps for each in runs))
-    disk = sum(each.cost.files + each.kept for each in runs) + peak("checkpoints")
+    base_models = {round(each.cost.base_model) for each in runs}  # each is stored once
+    disk = sum(each.cost.files + each.kept for each in runs) + sum(base_models) + peak("checkpoints")
     return Total(len(runs), steps, seconds, peak("memory"), peak("gpu_memory"), disk)
 
 
