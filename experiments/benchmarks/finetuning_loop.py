@@ -1,4 +1,4 @@
-"""FedAvg with transformers and peft, as one would write it by hand. It does not import fedsim.
+"""FedAvg with transformers and peft, as one would write it by hand.
 
 ``python -m experiments.benchmarks.finetuning_loop ROW FOLDER`` takes a row as JSON, and the folder of its examples.
 """
@@ -138,6 +138,10 @@ def main(row: Row, folder: Path) -> None:
         print(loop.evaluate())
         loop.model.save_pretrained(folder / "loop")
         return
+    # As in a run of fedsim. Otherwise the loop's page faults could hide that fedsim's steps have become slower.
+    from fedsim.core.process import keep_freed_memory
+
+    keep_freed_memory()
     for number in range(row.rounds + 1):
         if row.timed == "steps":
             loop.round(number)
