@@ -10,10 +10,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from fedsim.core.process.memory import share_one_heap
+from fedsim.core.process.products import with_this_library
 from fedsim.core.process.resources import cores, free_memory
 from fedsim.core.process.settings import flushes_denormals
 
@@ -59,7 +61,7 @@ def in_calling_thread(function: Callable[[], Result]) -> Result:
     if (requests := _REQUESTS.get()) is None:
         return function()
     answer: Future[Result] = Future()
-    requests.put((function, answer))
+    requests.put((with_this_library(function), answer))
     while not wait([answer], POLL_SECONDS).done:
         stop_if_cancelled()
     return answer.result()
@@ -153,7 +155,8 @@ class Threads:
         try:
             with suppress(RuntimeError):  # the system allows no more threads
                 for function in functions[0 if serves else 1 : len(items)]:
-                    helpers.append(self._executor.submit(contextvars.copy_context().run, help, function))
+                    call = with_this_library(partial(help, function))
+                    helpers.append(self._executor.submit(contextvars.copy_context().run, call))
             if requests is not None:
                 _serve(requests, helpers)
             work(functions[0])
