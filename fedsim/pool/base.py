@@ -18,6 +18,7 @@ import torch
 from fedsim.client import LocalSGD
 from fedsim.core.checks import check_bool, check_int
 from fedsim.core.errors import ConfigError, SimulationError
+from fedsim.core.process.products import TORCH, library_entry, library_of_processor, usable_library
 from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.gpu import GpuFlags, check_device, gpu_identity, precision_identity
 from fedsim.problems import Problem
@@ -81,6 +82,8 @@ class Pool(ABC):
     graphs: bool = False
     why_no_workers: str = ""
     """Why all workers were lost, after which the simulation's own process trains the tasks; empty if they were not."""
+    _given_library: str | None = None
+    """The library for large matrix products that a resumed run has chosen; None to choose by the processor."""
 
     def __init__(
         self, group: int | str = "auto", device: str = "cpu", kernel: str = "auto", fused_attention: bool = False,
@@ -101,14 +104,23 @@ class Pool(ABC):
     def _gpu_flags(self) -> GpuFlags:
         return GpuFlags(self.fused_attention, self.deterministic, self.thread_safe, self.graphs)
 
+    @property
+    def _library(self) -> str:
+        """The library for large matrix products, in this process and in all workers."""
+        if self.device != "cpu":
+            return TORCH
+        if self._given_library is None:
+            return library_of_processor()
+        return usable_library(self._given_library)
+
     def identity(self) -> dict[str, Any]:
         """Return the settings on which the last digits of a run's results depend, as plain values.
 
-        On a CPU, a task has the same bits in every pool and in every group, so only the kernel counts. On a GPU, the
-        bits also depend on which tasks are trained together, and on the GPU itself.
+        On a CPU, a task has the same bits in every pool and in every group, so only the kernel and the library for
+        matrix products count. On a GPU, the bits also depend on which tasks are trained together, and on the GPU.
         """
         if self.device == "cpu":
-            return {"kernel": _kernel_for(self.kernel)}
+            return {"kernel": _kernel_for(self.kernel), **library_entry(self._library)}
         settings = {"pool": self.name, "device": torch.device(self.device).type, "group": self.group}
         if not self.deterministic:
             settings["deterministic"] = False

@@ -8,7 +8,6 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 
 import torch
 from typing_extensions import override
@@ -105,9 +104,13 @@ class InlinePool(Pool):
         except TypeError as error:  # a rule contains a lock or an open file, for example
             raise ConfigError(f"a local rule must be plain settings: {error}") from None
         self._threads.count = (self.threads or free_cores()) if self.device == "cpu" else 1
-        new_trainer = partial(
-            trainer_for, randomness=randomness, device=self.device, kernel=self.kernel, flags=self._gpu_flags
-        )
+        device, kernel, flags, library = self.device, self.kernel, self._gpu_flags, self._library
+
+        def new_trainer(problem: Problem, jobs: Mapping[str, LocalSGD]) -> Trainer:
+            trainer = trainer_for(problem, jobs, randomness=randomness, device=device, kernel=kernel, flags=flags)
+            trainer.multiply_by(library)
+            return trainer
+
         if self.device == "cpu":
             self._trainer = threaded_trainer(new_trainer, problem, copied_jobs, self._threads, self.thread_safe)
         else:

@@ -191,7 +191,8 @@ class RayPool(Pool):
             placement = self._placement(ray)
             actors.start(placement)
             if self.device == "cpu":
-                self._inline.kernel = self.kernel  # a resumed run may have changed it
+                # A resumed run may have changed both.
+                self._inline.kernel, self._inline._given_library = self.kernel, self._library
                 self._inline.open(problem, jobs, randomness)
                 self.how_trained = self._inline.how_trained  # workers train in the same way
         except BaseException:

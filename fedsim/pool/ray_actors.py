@@ -87,7 +87,7 @@ class Actors:
 
     def __init__(self, ray: Any, pool: Pool, mixed: bool) -> None:
         self.ray, self._device, self._kernel, self._mixed = ray, pool.device, pool.kernel, mixed
-        self._flags = pool._gpu_flags
+        self._flags, self._library = pool._gpu_flags, pool._library
         self.handles: list[WorkerHandle] = []
         self.used: dict[tuple[tuple[str, str], ...], set[int]] = {}
         """The numbers of all workers used so far, by their arithmetic."""
@@ -140,7 +140,8 @@ class Actors:
             raise ConfigError(f"pool=ray: workers train copies, but {fault}; {REMEDY}")
         self._new_trials = partial(trials_of, problem, self._device)
         self._trials = self._new_trials()
-        self._surroundings = {"settings": process_settings(), "modules": frozenset(user_modules())}
+        modules = frozenset(user_modules())
+        self._surroundings = {"settings": process_settings(), "modules": modules, "library": self._library}
 
     def start(self, placement: Placement) -> None:
         """Start the workers, and wait until a node can run one."""
@@ -152,7 +153,9 @@ class Actors:
         # Ray would restart dead workers silently. This pool restarts them itself, and logs why they died.
         self._actor_class = ray.remote(max_restarts=0, max_task_retries=0)(Worker)
         # This process need not have a GPU, so the first worker that starts determines the required one.
-        self._required_arithmetic = None if self._mixed or self._device != "cpu" else arithmetic_with(self._kernel)
+        self._required_arithmetic = None
+        if self._device == "cpu" and not self._mixed:
+            self._required_arithmetic = arithmetic_with(self._kernel, self._library)
         (for_trainer, data), self._packed = self._packed, (None, ())
         stored = [ray.put(pack(each)) for each in data]
         self._arguments = ray.put(for_trainer), self._kernel, self._required_arithmetic, *stored

@@ -14,6 +14,7 @@ import torch
 from fedsim.core.errors import ConfigError
 from fedsim.core.messages.repeats import run_warnings, shown_by
 from fedsim.core.process import arithmetic
+from fedsim.core.process.products import TORCH, library_entry, usable_library
 from fedsim.core.process.settings import adopt_settings
 from fedsim.core.tensors.gpu import DEFAULT_FLAGS, gpu_identity
 from fedsim.pool.transport import (
@@ -38,11 +39,12 @@ from fedsim.training.backend import trainer_for
 from fedsim.training.native import kernel_for
 
 
-def arithmetic_with(kernel: str) -> dict[str, str]:
-    """Return the arithmetic of the calling process, given the pool's setting ``kernel``."""
+def arithmetic_with(kernel: str, library: str) -> dict[str, str]:
+    """Return the arithmetic of the calling process, given the pool's setting ``kernel`` and a usable library."""
     # Use "auto" in place of "native", which raises an error where the C code is not built. A worker without this code
     # then reports the kernel "torch", and the driver can exclude it and log the reason.
-    return {**arithmetic(), "kernel": kernel_for("torch" if kernel == "torch" else "auto")}
+    kernel = kernel_for("torch" if kernel == "torch" else "auto")
+    return {**arithmetic(library), "kernel": kernel, **library_entry(library)}
 
 
 class WorkerInfo(NamedTuple):
@@ -77,6 +79,7 @@ class Worker:
             store, which all workers of a machine share.
         settings: the driver's :func:`~fedsim.core.process.settings.process_settings`.
         modules: the names of the user's modules that the driver has loaded.
+        library: the driver's library for large matrix products.
 
     Raises:
         ModuleWantedError: from a method, which must be called again after :meth:`receive`.
@@ -84,11 +87,12 @@ class Worker:
 
     def __init__(
         self, trainer_arguments: Parts, kernel: str, required: dict[str, str] | None, *data: Parts,
-        settings: Mapping[str, Any] | None = None, modules: Collection[str] = (),
+        settings: Mapping[str, Any] | None = None, modules: Collection[str] = (), library: str = TORCH,
     ) -> None:  # fmt: skip
         torch.set_num_threads(1)
         adopt_settings(settings or {})
-        self._arithmetic, self._modules = arithmetic_with(kernel), DriversModules(modules)
+        self._library = usable_library(library)
+        self._arithmetic, self._modules = arithmetic_with(kernel, self._library), DriversModules(modules)
         self._packed, self._regions = (trainer_arguments, data), dict[RegionAddress, Region]()
         self._trials: list[Trial] = []
         # The driver does not use a worker with other library versions, which might even fail to unpack the problem.
@@ -117,6 +121,7 @@ class Worker:
         self._trials = trials_of(self._problem, arguments[3])
         with run_warnings() as warned, shown_by(lambda _: None):
             self._trainer = trainer_for(*arguments[:5], flags=arguments[6] if len(arguments) > 6 else DEFAULT_FLAGS)
+        self._trainer.multiply_by(self._library)
         self._first_warnings = tuple(warned)
         self._arithmetic |= gpu_identity(arguments[3])
         self._must_unpack = False

@@ -50,6 +50,11 @@ class TrainerByJob(Trainer):
         return [results[task.id] for task in group]
 
     @override
+    def multiply_by(self, library: str) -> None:
+        for trainer in self._trainers.values():
+            trainer.multiply_by(library)
+
+    @override
     def trainers_of_jobs(self) -> Mapping[str, Trainer]:
         return {job: each for trainer in self._trainers.values() for job, each in trainer.trainers_of_jobs().items()}
 

@@ -37,6 +37,9 @@ class Trainer(ABC):
     def prepare_alone(self, task: TaskInput) -> None:  # noqa: B027
         """Prepare for a process that trains one task at a time, so that :meth:`train` only makes the task's steps."""
 
+    def multiply_by(self, library: str) -> None:  # noqa: B027
+        """Take the run's library for large matrix products (:mod:`fedsim.core.process.products`), before any task."""
+
     def trainers_of_jobs(self) -> Mapping[str, Trainer]:
         """Return by job the trainer that calls a module in this process; none if there is no such trainer."""
         return {}

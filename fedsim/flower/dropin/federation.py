@@ -23,6 +23,7 @@ from typing_extensions import override
 
 from fedsim.client import LocalSGD
 from fedsim.core.event_queue import Phase
+from fedsim.core.process.products import TORCH
 from fedsim.core.randomness import Randomness
 from fedsim.devices import Faults, System
 from fedsim.federation import Gossip
@@ -260,6 +261,7 @@ class NoPool(Pool):
     """Stands for the nodes in the records of a run. ``AppTasks`` sends the tasks itself."""
 
     name = "flower"
+    _given_library = TORCH
 
     def __init__(self) -> None:
         """Do nothing: the settings of other pools are about training in fedsim."""

@@ -23,8 +23,9 @@ Reports, sweeps and resumes read them. The main keys are in ``docs/reference/fil
 ``manifest.json`` has:
 
 - ``execution``, ``pool``: where and how the main process and the workers or nodes ran, such as the GPU that was used or
-  the nodes' ``step_times``. The environment variable ``OPENBLAS_CORETYPE`` is not recorded, although it can change the
-  last bits of methods that use NumPy's linear algebra, such as DADAO
+  the nodes' ``step_times``. ``product_library`` is ``onednn`` if large matrix products may use that library.
+  The environment variable ``OPENBLAS_CORETYPE`` is not recorded, although it can change the last bits
+  of methods that use NumPy's linear algebra, such as DADAO
 - ``node_data``: a deployment's ``deployment.node_data``, loader and ``--app``, with a signature
 - ``continued``: the earlier budgets of a run that was resumed with a new budget
 - ``changed_on_resume``, ``begun_by``: what was allowed to change at a resume; the release that began such a run
