@@ -6,6 +6,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -117,7 +118,7 @@ def test_a_run_is_marked_if_any_part_was_not_deterministic(first: bool, tmp_path
 )
 def test_a_worker_gets_the_setting_and_the_flags(owner: Any, flag: str, value: Any, monkeypatch) -> None:
     given, defaults, problem = [], process_settings(), problem_of(nn.Linear(4, 3))
-    monkeypatch.setattr(ray_worker, "trainer_for", lambda *_, flags: given.extend(flags))
+    monkeypatch.setattr(ray_worker, "trainer_for", lambda *_, flags: given.extend(flags) or Mock())
     problem.prepare(2, Randomness(0))
     CUDNN.benchmark = True
     setattr(owner, flag, value)

@@ -17,6 +17,7 @@ import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.products import on_processor
 from support.releases import RELEASES as FOLDER
 from support.releases import pack, stored_folders, unpack, unpacked
 from support.stored_runs import COMMANDS, PROGRAMS, STUDIES, SWEEP, simulate, stop
@@ -145,6 +146,7 @@ def test_sites_keep_their_numbers_privacy_accounts_and_held_out_rows(release: Pa
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("release", [FOLDER / each for each in SAME_BITS], indirect=True, ids=lambda path: path.name)
 def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Path, name: str, monkeypatch) -> None:
+    on_processor(monkeypatch, has_onednn=False)  # as the release; otherwise no bits would be compared
     if release.name == "0.13.0":  # it has drawn the numbers of named sites
         monkeypatch.setattr(fedsim.problems.LabelledProblem, "_sorts_names", property(lambda _: False, lambda *_: None))
     run, complete = run_again(name, 0), fedsim.load(f"complete/{name}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from support.clusters import in_namespaces
@@ -68,7 +69,9 @@ def test_a_share_is_part_of_a_run_if_it_decides_the_number_of_workers() -> None:
 
 def test_graphs_and_thread_safe_reach_the_trainer_of_a_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     given, problem = [], fedsim.Quadratic()
-    monkeypatch.setattr(ray_worker, "trainer_for", lambda *_, flags: given.append((flags.thread_safe, flags.graphs)))
+    monkeypatch.setattr(
+        ray_worker, "trainer_for", lambda *_, flags: given.append((flags.thread_safe, flags.graphs)) or Mock()
+    )
     problem.prepare(2, Randomness(0))
     for settings in ({"graphs": True}, {"thread_safe": True, "graphs": True}, {}):
         actors = Actors(None, RayPool(device="cuda", **settings), False)

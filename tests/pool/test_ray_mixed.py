@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 import ray
 import torch
+from support.products import LIBRARY_HERE
 
 import fedsim
 from fedsim.core.process import arithmetic
+from fedsim.core.process.products import library_of_processor
 from fedsim.pool import InlinePool, Pool
 from fedsim.pool.ray import RayPool
 from fedsim.pool.ray_gpus import Placement
@@ -57,9 +59,9 @@ def run(pool: Pool) -> fedsim.Run:
 def test_a_worker_with_another_instruction_set_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("WARNING", "fedsim"):
         found = run(Mixed(2, kernel="torch")).manifest
-    own = arithmetic()
+    own = arithmetic(library_of_processor())
     assert f"instruction_set DEFAULT instead of {own['instruction_set']}" in caplog.text
-    assert found["pool"]["workers"] == [{"workers": [0], **own, "kernel": "torch"}]
+    assert found["pool"]["workers"] == [{"workers": [0], **own, "kernel": "torch", **LIBRARY_HERE}]
     assert found["model_sha256"] == run(InlinePool(kernel="torch")).manifest["model_sha256"]
 
 

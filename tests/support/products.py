@@ -9,8 +9,12 @@ import pytest
 import torch
 
 from fedsim.core.process import onednn
+from fedsim.core.process.products import library_entry, library_of_processor
 
 needs_onednn = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch has no oneDNN")
+
+LIBRARY_HERE = library_entry(library_of_processor())
+"""What the ``execution`` of a new run says about the library on this machine."""
 
 
 class Call(NamedTuple):
