@@ -53,7 +53,7 @@ def product(a: Tensor, b: Tensor, bias: Tensor | None = None) -> Tensor:
 def _first_rows(x: Tensor, rows: int) -> Tensor:
     """Return ``x[:rows]`` without a copy, and with a storage of its own size, by which nested tensors find theirs."""
     storage = x.untyped_storage()[: rows * x.shape[1] * x.element_size()]
-    return x.new_empty(0).set_(storage, 0, (rows, x.shape[1]))
+    return x.new_empty(0).set_(storage, 0, (rows, x.shape[1]), x.stride())
 
 
 def _linear(a: Tensor, b: Tensor, bias: Tensor | None) -> Tensor:

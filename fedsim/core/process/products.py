@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 TORCH, ONEDNN = "torch", "onednn"
 """The libraries: torch's default, and oneDNN."""
@@ -33,7 +33,8 @@ def library_of_processor() -> str:
 def _is_amd_with_avx512() -> bool:
     import torch
 
-    if torch.backends.cpu.get_cpu_capability() != "AVX512" or not torch.backends.mkl.is_available():
+    backends: Any = torch.backends
+    if backends.cpu.get_cpu_capability() != "AVX512" or not backends.mkl.is_available():
         return False
     try:
         return "AuthenticAMD" in Path("/proc/cpuinfo").read_text()
@@ -49,7 +50,8 @@ def usable_library(wanted: object) -> str:
 
     from fedsim.core.process.product_routing import register
 
-    if torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled and register():
+    mkldnn: Any = torch.backends.mkldnn
+    if mkldnn.is_available() and mkldnn.enabled and register():
         return ONEDNN
     return TORCH
 
