@@ -139,7 +139,7 @@ class Pool(ABC):
         return description
 
     def _assistance(self) -> Assistance:
-        """Return how the next run's evaluations can use this pool's GPU or C kernel."""
+        """Return how the next run's evaluations can use this pool's GPU, or its C kernel and library."""
         from fedsim.problems.evaluating.evaluator import Assistance
         from fedsim.training.native import with_fused_layers
 
@@ -147,8 +147,8 @@ class Pool(ABC):
             return Assistance(device=torch.device(self.device), flags=self._gpu_flags)
         if _kernel_for(self.kernel) == "native":
             # Linear layers stay with torch, which is as fast as C for the batches of an evaluation.
-            return Assistance(with_fused_layers)
-        return Assistance()
+            return Assistance(with_fused_layers, self._library)
+        return Assistance(library=self._library)
 
     def tasks_at_once(self, model_bytes: int) -> int | None:
         """Return how many tasks of a large model keep this open pool busy; None to get all tasks that have started.

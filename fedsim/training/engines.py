@@ -31,6 +31,7 @@ from fedsim.problems.manual_layers.chains import Chain
 from fedsim.problems.torch_modules.modules import computing_in, copy_to_device
 from fedsim.training.batches import Batch
 from fedsim.training.interfaces import MAX_CLIENTS, MIN_CLIENTS, Engine, EqualBits
+from fedsim.training.stack_products import StackProducts
 
 # ---- chains of linear layers ---------------------------------------------------------------------------
 
@@ -80,6 +81,7 @@ class ClosedForm(Engine):
     """
 
     name = "torch without autograd"
+    products = StackProducts()
 
     def __init__(
         self, chain: Chain, device: torch.device | str = "cpu", examples: DeviceExamples | None = None
@@ -145,7 +147,7 @@ class ClosedForm(Engine):
         weights, biases = self._views(x[:k])
         weight_gradients, bias_gradients = self._views(out[:k])
         for i, gradient, inputs in self._backward(weights, biases, batch, batch.scale):
-            torch.bmm(gradient, inputs, out=weight_gradients[i])
+            self.products.write_gradient(gradient, inputs, weight_gradients[i])
             bias = bias_gradients[i]
             if bias is not None:
                 torch.sum(gradient, 2, keepdim=True, out=bias)
@@ -161,7 +163,7 @@ class ClosedForm(Engine):
         weights, biases = self._views(x[:k])
         scale = batch.scale * lr[:k].unsqueeze(2)
         for i, gradient, inputs in self._backward(weights, biases, batch, scale):
-            weights[i].baddbmm_(gradient, inputs, alpha=-1)
+            self.products.subtract_gradient(gradient, inputs, weights[i])
             bias = biases[i]
             if bias is not None:
                 bias.sub_(gradient.sum(2, keepdim=True))
@@ -202,7 +204,7 @@ class ClosedForm(Engine):
             if self.layers[i].factor != 1:
                 gradient.mul_(self.layers[i].factor)
             if i:
-                torch.bmm(weights[i].transpose(1, 2), gradient, out=buffers.gradients[i - 1])
+                self.products.apply(weights[i].transpose(1, 2), gradient, buffers.gradients[i - 1])
             yield i, gradient, buffers.activations[i].transpose(1, 2)
 
     def _forward(self, buffers: _Buffers, weights: list[Tensor], biases: list[Tensor | None], examples: Tensor) -> None:
@@ -216,7 +218,7 @@ class ClosedForm(Engine):
             torch.index_select(self.targets, 0, flat, out=buffers.targets)
         for i, layer in enumerate(self.layers):
             output, bias = buffers.activations[i + 1], biases[i]
-            torch.bmm(weights[i], buffers.activations[i], out=output)
+            self.products.apply(weights[i], buffers.activations[i], output)
             if bias is not None:
                 output.add_(bias)  # faster than torch.baddbmm
             if layer.factor != 1:

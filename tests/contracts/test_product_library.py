@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from functools import partial
 
 import pytest
 import torch
@@ -39,15 +40,16 @@ def encoder():
 
 
 def chain(*between):
-    return nn.Sequential(nn.Linear(512, 600), nn.Tanh(), *between, nn.Linear(600, 400), nn.Tanh(), nn.Linear(400, 3))
+    return nn.Sequential(nn.Linear(512, 600), nn.Tanh(), *between, nn.Linear(600, 520), nn.Tanh(), nn.Linear(520, 3))
 
 
-MODELS = {"encoder": encoder}
+MODELS = {"encoder": encoder, "in stacks": chain, "without autograd": lambda: chain(nn.Dropout(0.1))}
 
 
-def simulate(model=encoder, rule=None, **more):
+def simulate(model=encoder, rule=None, evaluate_fn=None, **more):
     torch.manual_seed(0)
-    problem = fedsim.Classification(fedsim.Dataset(X[:300], Y[:300], X[300:], Y[300:], 3), model(), Iid(), validation=0)
+    data = fedsim.Dataset(X[:300], Y[:300], X[300:], Y[300:], 3)
+    problem = fedsim.Classification(data, model(), Iid(), validation=0, evaluate_fn=evaluate_fn)
     strategy = FedAvg(rule or fedsim.LocalSGD(lr=0.1, batch_size=70, steps=2))
     return fedsim.simulate(strategy, problem, stop=fedsim.Stop(rounds=2), clients=3, cohort=3, **more)
 
@@ -80,6 +82,7 @@ def test_a_run_differs_only_in_rounding_and_records_the_library(calls, monkeypat
 @pytest.mark.parametrize("name", MODELS)
 def test_threads_and_groups_change_no_bit(calls, monkeypatch, name):
     all_threads_work(monkeypatch)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 60)
     alone = simulate(MODELS[name], pool=InlinePool(threads=1, group=1))
     assert_same(alone, simulate(MODELS[name], pool=InlinePool(threads=1)))
     assert all(each.in_main_thread for each in calls)
@@ -92,6 +95,7 @@ def test_threads_and_groups_change_no_bit(calls, monkeypatch, name):
 @pytest.mark.parametrize("has_onednn", [True, False])
 def test_workers_follow_the_driver(monkeypatch, has_onednn):
     on_processor(monkeypatch, has_onednn)
+    monkeypatch.setattr("fedsim.problems.evaluating.problem_evaluation.EVALUATED_AT_ONCE", 60)
     monkeypatch.setattr("fedsim.pool.ray_evaluation.SHORT_EVALUATION_SECONDS", 0.0)
     run = simulate(pool=RayPool(2))
     assert_same(run, simulate())
@@ -111,6 +115,30 @@ def test_the_products_of_a_rule_on_a_stack_keep_the_default(calls):
     run = simulate(chain, MultiplyingRows(batch_size=64, steps=1), eval_every=0)
     assert (run.events.outcome == "applied").sum() == 6
     assert not calls
+
+
+@pytest.mark.parametrize("name", ["in stacks", "without autograd"])
+@pytest.mark.parametrize("momentum", [0.0, 0.5])
+def test_all_large_products_of_a_wide_mlp_take_onednn(calls, monkeypatch, name, momentum):
+    rule = partial(fedsim.LocalSGD, lr=0.1, batch_size=80, steps=2, momentum=momentum)
+    run = simulate(MODELS[name], rule(), eval_every=0)
+    forward, backward, of_weights = {(80, 512, 600), (80, 600, 520)}, {(80, 520, 600)}, {(80, 512), (80, 600)}
+    assert {each.shape for each in calls if each.shape[0] == 80} == forward | backward
+    assert {each.shape[1:] for each in calls if each.shape[0] != 80} == of_weights
+    on_processor(monkeypatch, False)
+    torch.testing.assert_close(run.model, simulate(MODELS[name], rule(), eval_every=0).model, rtol=0, atol=1e-5)
+
+
+def test_evaluations_take_onednn_but_not_the_function_of_a_user(calls, monkeypatch):
+    def evaluate_fn(module):
+        return {"sum": (X[:256, :256] @ X[:256, :256]).sum()}
+
+    rule = partial(fedsim.LocalSGD, batch_size=2, steps=1)  # too small for oneDNN
+    run = simulate(rule=rule(), evaluate_fn=evaluate_fn)
+    assert calls
+    assert (256, 256, 256) not in {each.shape for each in calls}
+    on_processor(monkeypatch, False)
+    assert list(run.metrics.loss) == pytest.approx(list(simulate(rule=rule()).metrics.loss), rel=1e-5)
 
 
 class Recurrent(nn.Module):

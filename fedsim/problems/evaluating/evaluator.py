@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedsim.core.process.products import TORCH
 from fedsim.core.process.threads import Threads
 from fedsim.core.randomness import needs_seeding
 from fedsim.core.tensors.device_copies import Uploads
@@ -45,6 +46,7 @@ class Assistance:
 
     Attributes:
         kernel: replaces layers by those of the C kernel.
+        library: computes large matrix products.
         threads: compute batches at the same time.
         workers: given a model, returns ``Evaluator.measure_share`` of each of some workers. Its second argument
             computes all batches as one share in this process.
@@ -57,6 +59,7 @@ class Assistance:
     """
 
     kernel: Callable[[list[ManualLayer]], list[ManualLayer]] = list
+    library: str = TORCH
     threads: Threads = field(default_factory=Threads)
     workers: Callable[[Tensor, Callable[[], Any]], list[Any]] | None = None
     device: torch.device | None = None
@@ -67,7 +70,7 @@ class Assistance:
     uploads: dict[str, Uploads | None] = field(default_factory=dict)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Assistance, (self.kernel,)  # threads, workers and devices belong to one process
+        return Assistance, (self.kernel, self.library)  # threads, workers and devices belong to one process
 
 
 @dataclass(frozen=True)

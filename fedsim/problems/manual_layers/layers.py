@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedsim.core.process.products import ONEDNN, library_of_thread
 from fedsim.core.tensors import step_losses
 from fedsim.core.vectors import Layout
 
@@ -94,6 +95,9 @@ class LinearLayer(ManualLayer):
 
     def forward(self, views: Views, inputs: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Any]:
         """Return the output ``[n, outputs]`` and the input."""
+        if library_of_thread() == ONEDNN:  # it needs the examples in rows
+            bias = None if self.bias is None else views[self.bias]
+            return nn.functional.linear(inputs, views[self.weight], bias), inputs
         # Computed as (W inputs^T)^T, because inputs W^T would change the last bits of existing results.
         if self.bias is None:
             return torch.mm(views[self.weight], inputs.t()).t(), inputs
