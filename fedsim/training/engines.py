@@ -396,15 +396,29 @@ class Vmapped(Engine):
         # vmap cannot run some fused backward passes, such as GroupNorm's with mixed dtypes.
         self._builds_graph = self._trial_gradient(x, short, self.precision, builds_graph=False) is None
         with without_tf32():  # its rounding would look like an effect of the padding
-            return self._ignores_padding(x, short, Batch(rows, scale))
+            if self._ignores_padding(x, Batch(rows, scale)):
+                return True
+        # cuDNN rounds differently for each batch size, which can flip a ReLU. Not every module can run in float64.
+        in_order = torch.arange(4, device=x.device)[None]
+        return self._in_float64(rows[0])._ignores_padding(x.double(), Batch(in_order, scale.double()))
 
-    def _ignores_padding(self, x: Tensor, short: Batch, with_padding: Batch) -> bool:
+    def _ignores_padding(self, x: Tensor, with_padding: Batch) -> bool:
+        """Return whether the last two of four examples, whose scale is 0, leave the gradient as it is."""
+        short = Batch(with_padding.examples[:, :2], with_padding.scale[:, :2])
         # Autocast would hide small effects in its rounding errors.
         alone = self._trial_gradient(x, short, "float32", self._builds_graph)
         padded = self._trial_gradient(x, with_padding, "float32", self._builds_graph)
         if alone is None or padded is None:
             return False
-        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
+        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(self.layout.dtype).eps) * alone.norm())
+
+    def _in_float64(self, rows: Tensor) -> Vmapped:
+        """Return a copy of this engine that computes in float64, and has only some rows of the examples."""
+        other = copy.copy(self)
+        other.module = copy_to_device(self.module, self._device).double()
+        examples = (rows_on(self._device, each, rows) for each in (self.inputs, self.targets))
+        other.inputs, other.targets = (each.double() if each.is_floating_point() else each for each in examples)
+        return other
 
     def _trial_gradient(self, x: Tensor, batch: Batch, precision: str, builds_graph: bool) -> Tensor | None:
         """Return the gradient with other settings; None if it cannot be computed."""
