@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.func import functional_call, vjp, vmap
 from typing_extensions import override
 
@@ -387,6 +387,9 @@ class Vmapped(Engine):
         changes the gradient if examples affect each other, as in a BatchNorm that uses the statistics of the batch.
         The caller applies the flags with which the stacks will be trained.
         """
+        # On a GPU these have fused kernels without a rule for vmap, and a trial does not reject all of them.
+        if any(isinstance(part, (nn.RNNBase, nn.RNNCellBase)) for part in self.module.modules()):
+            return False
         x = self._trial_parameters()[None]
         rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
         scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)

@@ -42,7 +42,7 @@ def test_replays_have_the_bits_of_calls(name: str, device: torch.device, replays
     assert pool.how_trained == "in stacks, by CUDA graphs"
     assert "no longer replayed" not in caplog.text
     assert replays.total() > 5
-    assert len(replays) > 1
+    assert (len(replays) == 1) == (name in ("LSTM", "flattened GRU"))
     monkeypatch.setattr(lanes.Lanes, "_lane_for", lambda *_: None)
     assert_results_agree(found, trained(CAPTURED[name], pool_on(device), rule))
     # Without graphs, the problem itself reads the batches, and computes one client after another.

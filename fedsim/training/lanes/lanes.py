@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
+from torch import nn
+
 from fedsim.core.errors import warn_once
 from fedsim.core.tensors import cuda_graphs
 from fedsim.core.tensors.gpu_memory import gpu_memory
@@ -46,6 +48,8 @@ class Lanes:
     def __init__(self, flat: FlatModule, is_deterministic: Callable[[], bool]) -> None:
         self.first = Workplace(flat)
         self.limit = MAX_LANES
+        if any(isinstance(part, nn.RNNBase) for part in flat.module.modules()):
+            self.limit = 1  # the graphs of such layers share a handle of cuDNN, so replays at once might race
         self._is_deterministic = is_deterministic
         self._device = flat.values.device
         self._lanes: list[Lane] = []
@@ -70,7 +74,7 @@ class Lanes:
             return
         self._run([_Assignment(row, shape, lane) for row in (first, second)], [])
         lane_bytes = max(gpu_memory(self._device).held - before.held, 1)
-        self.limit = max(1, int(min(MAX_LANES, MEMORY_SHARE * before.free / lane_bytes)))
+        self.limit = max(1, int(min(self.limit, MEMORY_SHARE * before.free / lane_bytes)))
 
     def compute(self, rows: Sequence[Row]) -> None:
         """Write the results of all rows."""
