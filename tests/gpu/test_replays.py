@@ -16,6 +16,7 @@ from torch import Tensor, nn
 import fedsim
 from fedsim.core.errors import Interrupted
 from fedsim.core.randomness import torch_seeded
+from fedsim.core.tensors import cuda_graphs
 from fedsim.core.tensors.gpu_memory import GpuMemory
 from fedsim.local_rules import SAM
 from fedsim.optimizers import AdamW, TorchOptimizer
@@ -115,6 +116,49 @@ def test_a_full_gpu_costs_lanes_and_no_bits(device: torch.device, monkeypatch, c
     assert len(set(seen[2:])) == 1
     assert (found[0].group_size, caplog.text) == (3, "")
     assert_results_agree(found, expected)
+
+
+def fill_cache(monkeypatch: pytest.MonkeyPatch, can_be_emptied: bool, free_captures: int = 0) -> None:
+    """After some captures, let each rehearsal fill torch's cache, so that the capture after it finds no memory."""
+    stream, cached, graphs = cuda_graphs.GraphStream, [], []
+    rehearse, capture = stream.rehearse, stream.capture
+
+    def filling(*arguments: Any) -> str:
+        cached.append("activations")
+        return rehearse(*arguments)
+
+    def needing_room(*arguments: Any) -> Any:
+        if cached and len(graphs) >= free_captures:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        graphs.append("graph")
+        return capture(*arguments)
+
+    monkeypatch.setattr(stream, "rehearse", filling)
+    monkeypatch.setattr(stream, "capture", needing_room)
+    if can_be_emptied:
+        monkeypatch.setattr(torch.cuda, "empty_cache", cached.clear)
+
+
+@pytest.mark.parametrize("free_captures", [0, 1])
+def test_a_capture_is_repeated_with_an_empty_cache(free_captures: int, device, replays, monkeypatch, caplog) -> None:
+    expected, pool = trained(everything, pool_on(device)), pool_on(device)
+    replays.clear()
+    fill_cache(monkeypatch, can_be_emptied=True, free_captures=free_captures)
+    assert_results_agree(trained(everything, pool), expected)
+    assert replays.total() > 5
+    assert pool.how_trained.startswith("in stacks, by CUDA graphs")
+    assert ("one replay at a time" in pool.how_trained) == (not free_captures)
+    assert not caplog.text
+
+
+def test_graphs_that_never_fit_are_reported(device: torch.device, replays: Counter, monkeypatch, caplog) -> None:
+    expected, pool = trained(everything, pool_on(device)), pool_on(device)
+    replays.clear()
+    fill_cache(monkeypatch, can_be_emptied=False)
+    assert_results_agree(trained(everything, pool), expected)
+    assert not replays
+    assert "without CUDA graphs" in pool.how_trained
+    assert "because they do not fit into the GPU's memory" in caplog.text
 
 
 class OneNorm(fedsim.LocalSGD):

@@ -125,7 +125,7 @@ class Lane(Workplace):
         self.stream = stream
         self.graphs: dict[Hashable, _Graph] = {}
 
-    def capture(self, row: Row, shape: Hashable) -> None:
+    def capture(self, row: Row, shape: Hashable, empties_cache: bool) -> None:
         """Compute a gradient by a call of the module, and then capture this call for batches of the same shape.
 
         Raises:
@@ -141,6 +141,8 @@ class Lane(Workplace):
                 raise NotCapturedError(f"a step waits for the GPU, as .item() does, in {place}")
             if has_drawn(row.seed, _CPU):
                 raise NotCapturedError("the model or the loss draws random numbers on the CPU")
+        if empties_cache:  # a capture can neither use nor free the memory that calls have left in torch's cache
+            torch.cuda.empty_cache()
         try:
             graph = self.stream.capture(compute)
         except Exception as error:  # user code may raise anything

@@ -43,6 +43,7 @@ class Lanes:
     Attributes:
         first: the workplace of ``flat``.
         limit: the largest number of lanes.
+        lacks_memory: whether the GPU has been full. Each capture then empties torch's cache, which waits for the GPU.
     """
 
     def __init__(self, flat: FlatModule, is_deterministic: Callable[[], bool]) -> None:
@@ -50,6 +51,7 @@ class Lanes:
         self.limit = MAX_LANES
         if any(isinstance(part, nn.RNNBase) for part in flat.module.modules()):
             self.limit = 1  # the graphs of such layers share a handle of cuDNN, so replays at once might race
+        self.lacks_memory = False
         self._is_deterministic = is_deterministic
         self._device = flat.values.device
         self._lanes: list[Lane] = []
@@ -100,7 +102,7 @@ class Lanes:
                     if shape in lane.graphs:
                         lane.replay(row, shape, is_deterministic)
                     else:
-                        lane.capture(row, shape)
+                        lane.capture(row, shape, self.lacks_memory)
                     done.append(row)
         except BaseException:
             self._release()  # a graph that has failed is deleted, and the others of its stream must go with it
@@ -151,9 +153,13 @@ class Lanes:
 
     def shrink(self, to_at_least: int) -> bool:
         """Free the lanes' memory, and allow half as many from now on. Return False if there may be no fewer."""
-        if self.limit <= to_at_least:
+        if self.limit and not self.lacks_memory:  # even a single lane may fit now, with an empty cache
+            self.lacks_memory, to_at_least = True, 1
+        elif self.limit <= to_at_least:
             return False
         self.limit = max(min(self._latest_count, self.limit) // 2, to_at_least)
+        if not self.limit:
+            warn_once("CUDA graphs are not used, which is slower, because they do not fit into the GPU's memory")
         self._release()
         return True
 

@@ -46,9 +46,11 @@ class LaneTrainer(GroupTrainer):
         self._is_vouched_for = flags.thread_safe and bool(side_effect_in(problem))
         """Whether only the user's statement allows graphs. The module may then change its weights or attributes."""
         self._lanes = Lanes(flat, self._determinism.holds)
-        self._determinism.computed(partial(self._try_lanes, next(iter(jobs.values())).batch_size))
+        trial = partial(self._try_lanes, next(iter(jobs.values())).batch_size)
+        while self._lanes.limit and not self._determinism.computed(trial):
+            self._lanes.shrink(to_at_least=0)  # not another trainer, because results must not depend on the free memory
         is_alone = not self.makes_stacks or any(rule.trains_alone for rule in jobs.values())
-        self.how_trained = f"{'one by one' if is_alone else 'in stacks'}, by CUDA graphs"
+        self.how_trained = f"{'one by one' if is_alone else 'in stacks'}, by {self._computed_by()}"
 
     @classmethod
     def checked(
@@ -64,8 +66,15 @@ class LaneTrainer(GroupTrainer):
             raise NotCapturedError(reason)
         return cls(problem.to_device(device), jobs, randomness, device, flags=flags)
 
+    def _computed_by(self) -> str:
+        if not self._lanes.limit:
+            return "torch; without CUDA graphs, because the GPU has no memory or no stream left for them"
+        if self._lanes.lacks_memory:
+            return "CUDA graphs; one replay at a time, because the GPU's memory is short"
+        return "CUDA graphs"
+
     def _try_lanes(self, batch_size: int | None) -> bool:
-        """Capture the gradient of the initial model, and check a replay."""
+        """Capture the gradient of the initial model, and check a replay. Return False if the GPU is full."""
         initial = gradients_of(self.problem).flat.values.clone()
         try:
             rows = self._trial_rows(batch_size)
@@ -79,8 +88,7 @@ class LaneTrainer(GroupTrainer):
                 raise
             if not is_gpu_full(error):  # it comes again in a task, where it gets its message
                 raise NotCapturedError(f"a trial has raised {type(error).__name__}") from error
-            # Not another trainer, because results must not depend on the free memory.
-            self._lanes.limit = 0
+            return False
         finally:
             gradients_of(self.problem).flat.values.copy_(initial)
         return True
