@@ -380,8 +380,8 @@ class Vmapped(Engine):
         self.inputs, self.targets = (examples or DeviceExamples(self._device)).place(problem.inputs, problem.targets)
         self.reads_main_memory = self.inputs.is_cpu
 
-    def can_stack(self) -> bool:
-        """Return whether ``vmap`` can run the module, and the padding of a batch leaves its gradient as it is.
+    def why_not_stacked(self) -> str:
+        """Return why the module must be trained without ``vmap``, to follow "because"; empty if it can be stacked.
 
         ``vmap`` fails, for example, if the module uses the value of a tensor in Python (``x.sum().item()``). Padding
         changes the gradient if examples affect each other, as in a BatchNorm that uses the statistics of the batch.
@@ -389,21 +389,23 @@ class Vmapped(Engine):
         """
         # On a GPU these have fused kernels without a rule for vmap, and a trial does not reject all of them.
         if any(isinstance(part, (nn.RNNBase, nn.RNNCellBase)) for part in self.module.modules()):
-            return False
+            return "the model has a recurrent layer"
         x = self._trial_parameters()[None]
         rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
         scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)
         short = Batch(rows[:, :2], scale[:, :2])
         if self._trial_gradient(x, short, self.precision, builds_graph=True) is None:
-            return False
+            return "it cannot run the model or the loss"
         # vmap cannot run some fused backward passes, such as GroupNorm's with mixed dtypes.
         self._builds_graph = self._trial_gradient(x, short, self.precision, builds_graph=False) is None
         with without_tf32():  # its rounding would look like an effect of the padding
             if self._ignores_padding(x, Batch(rows, scale)):
-                return True
+                return ""
         # cuDNN rounds differently for each batch size, which can flip a ReLU. Not every module can run in float64.
         in_order = torch.arange(4, device=x.device)[None]
-        return self._in_float64(rows[0])._ignores_padding(x.double(), Batch(in_order, scale.double()))
+        if self._in_float64(rows[0])._ignores_padding(x.double(), Batch(in_order, scale.double())):
+            return ""
+        return "the examples of a batch affect each other"
 
     def _ignores_padding(self, x: Tensor, with_padding: Batch) -> bool:
         """Return whether the last two of four examples, whose scale is 0, leave the gradient as it is."""

@@ -244,8 +244,9 @@ def test_the_hooks_for_a_gpu_are_called_for_one(name: str) -> None:
     calls: list[str] = []
     mine = counting(Classification, name, calls)(data(), Unknown(), Iid())
     mine.prepare(2, Randomness(0))
+    why_not = "of this test" if name == "to_device" else ""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedsim.training.engines.Vmapped.can_stack", lambda self: name != "to_device")
+        patch.setattr("fedsim.training.engines.Vmapped.why_not_stacked", lambda self: why_not)
         trainer_for(mine, {"train": LOCAL}, Randomness(0), "meta")
     assert calls
 

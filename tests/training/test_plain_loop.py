@@ -141,7 +141,7 @@ def test_the_engine_for_a_gpu_trains_a_module_as_a_plain_loop_or_leaves_it_to_au
     with hooks_of(name):
         problem = fedsim.Classification(Dataset(x, y, x, y, CLASSES), new_module(name, seed), Iid(), validation=0)
         problem.prepare(2, Randomness(0))
-        engines, start = _vmapped(problem, torch.device("cpu")), problem.initial()
+        engines, start = _vmapped(problem, torch.device("cpu")).engines, problem.initial()
         moved = problem.to_device(torch.device("cpu"))
         trainer = GroupTrainer(moved, {"train": WAYS["momentum"][0]}, Randomness(0), engines=engines)
         results = trainer.train([TaskInput(i, i, 0, "train", start, {}, {}, LR, STEPS) for i in range(2)])

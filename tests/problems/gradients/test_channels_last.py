@@ -187,8 +187,9 @@ def test_the_nodes_of_a_deployment_use_it(tmp_path: Path, formats: list[bool]) -
 
 
 def test_stacks_of_clients_do_not_ignore_it() -> None:
-    assert _vmapped(prepared(GROUP_NORM), torch.device("cpu"))
-    assert not _vmapped(prepared(GROUP_NORM, **ON), torch.device("cpu"))  # vmap cannot convert a stack of weights
+    assert _vmapped(prepared(GROUP_NORM), torch.device("cpu")).engines
+    # vmap cannot convert a stack of weights.
+    assert not _vmapped(prepared(GROUP_NORM, **ON), torch.device("cpu")).engines
 
 
 def test_a_convolution_that_would_damage_memory_keeps_the_usual_format(formats: list[bool]) -> None:
