@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
-from torch.nn.functional import interpolate
+from torch.nn.functional import interpolate, pad
 
 from fedsim.data.batching.batches import tensors_in
 from fedsim.data.batching.examples import Examples
@@ -65,6 +65,28 @@ class Tokenize:
         inputs, _ = self.examples.joined(items)
         texts = [" ".join(parts) for parts in zip(*inputs.args, *inputs.kwargs.values(), strict=True)]
         return [len(each) for each in self.tokenizer(texts, truncation=True, max_length=self.length)["input_ids"]]
+
+
+@dataclass(frozen=True)
+class PadToMultiple:
+    """Pads the batches of ``tokenize`` on the right to a multiple of ``step`` tokens, but not beyond its ``length``."""
+
+    tokenize: Tokenize
+    step: int
+
+    def __call__(self, items: list[Any]) -> dict[str, Any]:
+        """Return the arguments of the model. Without a mask they stay as they are: it would read the padding."""
+        batch = self.tokenize(items)
+        if "attention_mask" not in batch:
+            return batch
+        fills = {"input_ids": self.tokenize.tokenizer.pad_token_id, "attention_mask": 0, "token_type_ids": 0}
+        if self.tokenize.examples.targets == "sequence":
+            fills["labels"] = IGNORED
+        return batch | {name: self._padded(batch[name], fill) for name, fill in fills.items() if name in batch}
+
+    def _padded(self, rows: Tensor, fill: int) -> Tensor:
+        room = max(self.tokenize.length - rows.shape[1], 0)
+        return pad(rows, (0, min(-rows.shape[1] % self.step, room)), value=fill)
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -15,7 +16,9 @@ from fedsim.client import LocalSGD
 from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.gpu import GpuFlags
 from fedsim.core.tensors.gpu_errors import is_gpu_full, is_rejection
+from fedsim.data.batching.examples import Examples
 from fedsim.problems.gradients.thread_copies import is_outdated
+from fedsim.problems.pretrained.huggingface_inputs import PadToMultiple, Tokenize
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.uses.step_batches import StepBatches, WantedBatch
@@ -28,6 +31,9 @@ from fedsim.training.lanes.lane import NotCapturedError, Row
 from fedsim.training.lanes.lanes import Lanes
 from fedsim.training.tasks import TaskInput
 from fedsim.training.trainer import GroupTrainer, RuleInfo
+
+LENGTH_STEP = 32
+"""Texts of ``model=huggingface`` are padded to a multiple of so many tokens, because a graph fits only one length."""
 
 
 class LaneTrainer(GroupTrainer):
@@ -64,7 +70,12 @@ class LaneTrainer(GroupTrainer):
         """
         if reason := why_not_captured(problem, jobs, device, flags):
             raise NotCapturedError(reason)
-        return cls(problem.to_device(device), jobs, randomness, device, flags=flags)
+        on_gpu = problem.to_device(device)
+        examples = on_gpu.train_x
+        # Only this copy is padded, so the run's FLOP counts, hashes and evaluations are those without graphs.
+        if isinstance(examples, Examples) and isinstance(examples.collate, Tokenize):
+            on_gpu.train_x = replace(examples, collate=PadToMultiple(examples.collate, LENGTH_STEP))
+        return cls(on_gpu, jobs, randomness, device, flags=flags)
 
     def _computed_by(self) -> str:
         if not self._lanes.limit:
