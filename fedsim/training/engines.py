@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.func import functional_call, vjp, vmap
 from typing_extensions import override
 
@@ -382,31 +382,50 @@ class Vmapped(Engine):
         self.inputs, self.targets = (examples or DeviceExamples(self._device)).place(problem.inputs, problem.targets)
         self.reads_main_memory = self.inputs.is_cpu
 
-    def can_stack(self) -> bool:
-        """Return whether ``vmap`` can run the module, and the padding of a batch leaves its gradient as it is.
+    def why_not_stacked(self) -> str:
+        """Return why the module must be trained without ``vmap``, to follow "because"; empty if it can be stacked.
 
         ``vmap`` fails, for example, if the module uses the value of a tensor in Python (``x.sum().item()``). Padding
         changes the gradient if examples affect each other, as in a BatchNorm that uses the statistics of the batch.
         The caller applies the flags with which the stacks will be trained.
         """
+        # On a GPU these have fused kernels without a rule for vmap, and a trial does not reject all of them.
+        if any(isinstance(part, (nn.RNNBase, nn.RNNCellBase)) for part in self.module.modules()):
+            return "the model has a recurrent layer"
         x = self._trial_parameters()[None]
         rows = (torch.arange(4) * (len(self.inputs) - 1) // 3)[None].to(x.device)
         scale = torch.tensor([1, 1, 0, 0]).view(1, 4, 1).to(x.device, x.dtype)
         short = Batch(rows[:, :2], scale[:, :2])
         if self._trial_gradient(x, short, self.precision, builds_graph=True) is None:
-            return False
+            return "it cannot run the model or the loss"
         # vmap cannot run some fused backward passes, such as GroupNorm's with mixed dtypes.
         self._builds_graph = self._trial_gradient(x, short, self.precision, builds_graph=False) is None
         with without_tf32():  # its rounding would look like an effect of the padding
-            return self._ignores_padding(x, short, Batch(rows, scale))
+            if self._ignores_padding(x, Batch(rows, scale)):
+                return ""
+        # cuDNN rounds differently for each batch size, which can flip a ReLU. Not every module can run in float64.
+        in_order = torch.arange(4, device=x.device)[None]
+        if self._in_float64(rows[0])._ignores_padding(x.double(), Batch(in_order, scale.double())):
+            return ""
+        return "the examples of a batch affect each other"
 
-    def _ignores_padding(self, x: Tensor, short: Batch, with_padding: Batch) -> bool:
+    def _ignores_padding(self, x: Tensor, with_padding: Batch) -> bool:
+        """Return whether the last two of four examples, whose scale is 0, leave the gradient as it is."""
+        short = Batch(with_padding.examples[:, :2], with_padding.scale[:, :2])
         # Autocast would hide small effects in its rounding errors.
         alone = self._trial_gradient(x, short, "float32", self._builds_graph)
         padded = self._trial_gradient(x, with_padding, "float32", self._builds_graph)
         if alone is None or padded is None:
             return False
-        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(x.dtype).eps) * alone.norm())
+        return bool((padded - alone).norm() <= math.sqrt(torch.finfo(self.layout.dtype).eps) * alone.norm())
+
+    def _in_float64(self, rows: Tensor) -> Vmapped:
+        """Return a copy of this engine that computes in float64, and has only some rows of the examples."""
+        other = copy.copy(self)
+        other.module = copy_to_device(self.module, self._device).double()
+        examples = (rows_on(self._device, each, rows) for each in (self.inputs, self.targets))
+        other.inputs, other.targets = (each.double() if each.is_floating_point() else each for each in examples)
+        return other
 
     def _trial_gradient(self, x: Tensor, batch: Batch, precision: str, builds_graph: bool) -> Tensor | None:
         """Return the gradient with other settings; None if it cannot be computed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from bdb import BdbQuit
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -15,7 +16,9 @@ from fedsim.client import LocalSGD
 from fedsim.core.randomness import Randomness
 from fedsim.core.tensors.gpu import GpuFlags
 from fedsim.core.tensors.gpu_errors import is_gpu_full, is_rejection
+from fedsim.data.batching.examples import Examples
 from fedsim.problems.gradients.thread_copies import is_outdated
+from fedsim.problems.pretrained.huggingface_inputs import PadToMultiple, Tokenize
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.supervised_state.held_objects import gradients_of
 from fedsim.problems.uses.step_batches import StepBatches, WantedBatch
@@ -28,6 +31,9 @@ from fedsim.training.lanes.lane import NotCapturedError, Row
 from fedsim.training.lanes.lanes import Lanes
 from fedsim.training.tasks import TaskInput
 from fedsim.training.trainer import GroupTrainer, RuleInfo
+
+LENGTH_STEP = 32
+"""Texts of ``model=huggingface`` are padded to a multiple of so many tokens, because a graph fits only one length."""
 
 
 class LaneTrainer(GroupTrainer):
@@ -46,9 +52,11 @@ class LaneTrainer(GroupTrainer):
         self._is_vouched_for = flags.thread_safe and bool(side_effect_in(problem))
         """Whether only the user's statement allows graphs. The module may then change its weights or attributes."""
         self._lanes = Lanes(flat, self._determinism.holds)
-        self._determinism.computed(partial(self._try_lanes, next(iter(jobs.values())).batch_size))
+        trial = partial(self._try_lanes, next(iter(jobs.values())).batch_size)
+        while self._lanes.limit and not self._determinism.computed(trial):
+            self._lanes.shrink(to_at_least=0)  # not another trainer, because results must not depend on the free memory
         is_alone = not self.makes_stacks or any(rule.trains_alone for rule in jobs.values())
-        self.how_trained = f"{'one by one' if is_alone else 'in stacks'}, by CUDA graphs"
+        self.how_trained = f"{'one by one' if is_alone else 'in stacks'}, by {self._computed_by()}"
 
     @classmethod
     def checked(
@@ -62,10 +70,22 @@ class LaneTrainer(GroupTrainer):
         """
         if reason := why_not_captured(problem, jobs, device, flags):
             raise NotCapturedError(reason)
-        return cls(problem.to_device(device), jobs, randomness, device, flags=flags)
+        on_gpu = problem.to_device(device)
+        examples = on_gpu.train_x
+        # Only this copy is padded, so the run's FLOP counts, hashes and evaluations are those without graphs.
+        if isinstance(examples, Examples) and isinstance(examples.collate, Tokenize):
+            on_gpu.train_x = replace(examples, collate=PadToMultiple(examples.collate, LENGTH_STEP))
+        return cls(on_gpu, jobs, randomness, device, flags=flags)
+
+    def _computed_by(self) -> str:
+        if not self._lanes.limit:
+            return "torch; without CUDA graphs, because the GPU has no memory or no stream left for them"
+        if self._lanes.lacks_memory:
+            return "CUDA graphs; one replay at a time, because the GPU's memory is short"
+        return "CUDA graphs"
 
     def _try_lanes(self, batch_size: int | None) -> bool:
-        """Capture the gradient of the initial model, and check a replay."""
+        """Capture the gradient of the initial model, and check a replay. Return False if the GPU is full."""
         initial = gradients_of(self.problem).flat.values.clone()
         try:
             rows = self._trial_rows(batch_size)
@@ -79,8 +99,7 @@ class LaneTrainer(GroupTrainer):
                 raise
             if not is_gpu_full(error):  # it comes again in a task, where it gets its message
                 raise NotCapturedError(f"a trial has raised {type(error).__name__}") from error
-            # Not another trainer, because results must not depend on the free memory.
-            self._lanes.limit = 0
+            return False
         finally:
             gradients_of(self.problem).flat.values.copy_(initial)
         return True
