@@ -22,7 +22,11 @@ NOT_STACKED = {
     "the model has a recurrent layer": lambda: problem_of(Recurrent(), TOKENS),
     "it cannot run the model or the loss": lambda: problem_of(cnn(Reading())),
     "the examples of a batch affect each other": lambda: problem_of(cnn(Centring())),
-    "the problem does not allow it": lambda: problem_of(cnn(nn.Dropout())),
+    "the model draws random numbers, as dropout does": lambda: problem_of(cnn(nn.Dropout())),
+    "the model changes its buffers, as BatchNorm does": lambda: problem_of(cnn(nn.BatchNorm2d(4))),
+    "of data.augment": lambda: problem_of(cnn(), augment=["flip"]),
+    "of problem.micro_batch": lambda: problem_of(cnn(), micro_batch=2),
+    "the loss does not return one number for each example": lambda: problem_of(cnn(), loss=nn.CrossEntropyLoss()),
 }
 
 

@@ -106,22 +106,40 @@ def chain_of(gradients: Gradients, examples: ClientExamples, training_rows: Trai
     return Chain(layers, loss, examples.train_x.flatten(1), targets, training_rows, loss_factor=loss_factor)
 
 
+def obstacle_to_vmap(gradients: Gradients, settings: ModelSettings, examples: ClientExamples) -> str:
+    """Return why ``vmap`` cannot train a module, to follow "because"; empty if nothing is known against it."""
+    flat = gradients.flat
+    if settings.compile:
+        return "of problem.compile"
+    if settings.micro_batch:
+        return "of problem.micro_batch"
+    if examples.augment:
+        return "of data.augment"
+    if examples.is_lazy:
+        return "the examples are read in batches"
+    if has_ignored(examples.train_y):
+        return "the targets have gaps"
+    if has_gradient_hooks(flat.module):
+        return "the model has hooks on gradients"
+    if flat.changed_buffers:
+        return "the model changes its buffers, as BatchNorm does"
+    if not flat.loss.by_example:
+        return "the loss does not return one number for each example"
+    if not gradients.returns_outputs:
+        return "the model is no function from one tensor to the outputs that the loss takes"
+    copies = CopyCheck(gradients, examples.training, settings.micro_batch)
+    if copies.fault(through=lambda module, tensors: partial(functional_call, module, tensors)):
+        return "it would miss a parameter that a closure or a list holds"
+    return ""
+
+
 def stackable_of(
     gradients: Gradients, settings: ModelSettings, examples: ClientExamples, training_rows: TrainingRows
 ) -> StackableModule | None:
     """Return a module that draws no random numbers as one that ``vmap`` can train; None if it cannot."""
+    if obstacle_to_vmap(gradients, settings, examples):
+        return None
     flat = gradients.flat
-    if settings.compile or settings.micro_batch:
-        return None
-    if examples.augment or examples.is_lazy or has_ignored(examples.train_y):
-        return None
-    if has_gradient_hooks(flat.module) or flat.changed_buffers:
-        return None
-    if not flat.loss.by_example or not gradients.returns_outputs:
-        return None
-    copies = CopyCheck(gradients, examples.training, settings.micro_batch)
-    if copies.fault(through=lambda module, tensors: partial(functional_call, module, tensors)):
-        return None  # vmap would miss a parameter that a closure or a list holds
     return StackableModule(
         module=flat.module,
         layout=flat.layout,
