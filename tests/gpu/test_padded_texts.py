@@ -52,9 +52,9 @@ def lengths(inputs: Path, monkeypatch: pytest.MonkeyPatch) -> set[int]:
     return found
 
 
-def run(settings: str, device: torch.device, graphs: bool = True) -> fedsim.Run:
+def run(settings: str, device: torch.device, graphs: bool = True, out: Path | None = None) -> fedsim.Run:
     assembly = Assembly(*compose_run(f"{COMMON} {settings}".split(), Path.cwd()))
-    return fedsim.simulate(**assembly.arguments() | {"pool": pool_on(device, graphs=graphs), "out": None})
+    return fedsim.simulate(**assembly.arguments() | {"pool": pool_on(device, graphs=graphs), "out": out})
 
 
 @pytest.mark.parametrize("task", TASKS)
@@ -71,3 +71,8 @@ def test_padding_ends_at_the_last_position_of_the_model(device, lengths: set[int
     monkeypatch.setattr("fedsim.training.lanes.trainer.LENGTH_STEP", 64)
     run("model.name=gpt2 data.text=prompt data.label=answer problem.targets=sequence", device)
     assert lengths == {48}
+
+
+def test_the_log_says_that_graphs_compute_the_padding(device, lengths: set[int], tmp_path: Path) -> None:
+    run(TASKS["answers"], device, out=tmp_path)
+    assert "for the graphs, steps compute the padded model instead" in (tmp_path / "run.log").read_text()

@@ -57,6 +57,8 @@ class LaneTrainer(GroupTrainer):
             self._lanes.shrink(to_at_least=0)  # not another trainer, because results must not depend on the free memory
         is_alone = not self.makes_stacks or any(rule.trains_alone for rule in jobs.values())
         self.how_trained = f"{'one by one' if is_alone else 'in stacks'}, by {self._computed_by()}"
+        if gradients_of(problem).unpadded is not None:  # a graph needs the same shapes in each step
+            self.how_trained += "; for the graphs, steps compute the padded model instead"
 
     @classmethod
     def checked(
