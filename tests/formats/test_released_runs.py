@@ -44,6 +44,9 @@ starts from the state of its client's update in the buffer."""
 GIVEN_UP = {("0.3.0", "examples"), ("0.3.0", "python_examples")}
 """Stopped runs without a sound continuation, see ``test_giving_up.py``."""
 
+TEXT_MODELS = ("chat", "tags")
+"""Runs whose releases have computed the padding, which rounds differently."""
+
 SAME_BITS = ("0.13.0", "0.14.0", "0.15.0")
 
 
@@ -86,6 +89,8 @@ def run_again(name: str, seed: int) -> fedsim.Run:
     words = [
         f"{key}={json.dumps(stored[key]).strip(chr(34))}" for key in keys if f" {key}=" not in f" {COMMANDS[name]}"
     ]
+    if name in TEXT_MODELS:
+        words.append("problem.unpadded=false")
     assert main(["run", *COMMANDS[name].split(), *words, f"seed={seed}", f"out=new/{seed}"]) == 0
     return fedsim.load(f"new/{seed}")
 
@@ -127,7 +132,7 @@ def test_a_stopped_run_ends_as_the_complete_one(release: Path, name: str) -> Non
     assert resumed.manifest["config_sha256"] == config_sha256(resumed.config)
     assert (resumed.manifest["begun_by"], resumed.manifest["format"]) == (release.name, FORMAT)
     if (release.name, name) not in CORRECTED:
-        assert_ends_as_in_its_release(resumed, complete)
+        assert_ends_as_in_its_release(resumed, complete, has_other_sums=name in TEXT_MODELS)
     assert resumed.totals == pytest.approx(complete.totals)
 
 
@@ -153,6 +158,8 @@ def test_a_new_run_has_the_bits_and_the_settings_of_the_last_release(release: Pa
     # DADAO inverts a matrix with NumPy, whose kernels this variable chooses. Manifests do not record it.
     assert_ends_as_in_its_release(run, complete, name == "dadao" and "OPENBLAS_CORETYPE" in os.environ)
     changed = {key for key, value in complete.settings.items() if run.settings[key] != value}
+    if name in TEXT_MODELS:
+        changed.discard("problem.unpadded")
     assert changed <= {"problem.scale_targets"}  # the programs cannot state it
 
 
