@@ -66,7 +66,7 @@ def with_unpadded_call(gradients: Gradients, trial: Batch, is_wanted: bool, draw
                     has_mask = isinstance(inputs, Inputs) and "attention_mask" in inputs.kwargs
                     call = replace(call, has_mask=has_mask, vocabulary=expected.outputs.shape[-1])
                 return replace(gradients, unpadded=call, why_padded=reason)
-            reason = f"a trial without it {fault}"
+            reason = f"a trial without padding {fault}"
     return replace(gradients, why_padded=reason)
 
 
@@ -78,7 +78,7 @@ def _why_all_is_computed(gradients: Gradients, trial: Batch, is_wanted: bool) ->
     if flat.compile:
         return "of problem.compile"
     if callable(gradients.loss):
-        return "the loss is a function of your own"
+        return "the loss is given as a function"
     if has_users_hooks(flat.module):
         return "the model has hooks"
     if not is_huggingface(flat.module) or has_users_layers(flat.module):
@@ -86,7 +86,7 @@ def _why_all_is_computed(gradients: Gradients, trial: Batch, is_wanted: bool) ->
     if flat.changed_buffers:
         return "the model has running statistics"
     if text_arguments(trial.inputs) is None:
-        return "the model has other inputs than tokens, their mask and their types"
+        return "the inputs are not only input_ids, attention_mask and token_type_ids"
     return ""
 
 

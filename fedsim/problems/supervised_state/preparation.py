@@ -237,7 +237,7 @@ def _try_metrics(problem: Supervised, forms: FormChoice) -> None:
     if tried.entries or problem.better is not None:  # it may have been assigned since the constructor
         renew_target(problem)
     problem._encoding = forms.recorded_in(problem._encoding)
-    add_unhashed_remarks(problem, forms.remarks)
+    _add_unhashed_remarks(problem, forms.remarks)
 
 
 def find_backbone(problem: Supervised) -> None:
@@ -246,10 +246,9 @@ def find_backbone(problem: Supervised) -> None:
     frozen = fast_paths.find_backbone(gradients, problem, examples_of(problem), has_own)
     if frozen is not None:
         set_gradients(problem, replace(gradients, frozen=frozen))
-        add_unhashed_remarks(problem, frozen.remarks)
+        _add_unhashed_remarks(problem, frozen.remarks)
 
 
-def add_unhashed_remarks(problem: Supervised, remarks: Sequence[str]) -> None:
-    """Add lines for ``run.log`` on which the hash of a user's problem must not depend."""
+def _add_unhashed_remarks(problem: Supervised, remarks: Sequence[str]) -> None:
     problem.remarks = (*problem.remarks, *remarks)
     problem._unhashed_remarks += tuple(remarks)

@@ -64,7 +64,7 @@ def why_layers_are_padded(module: nn.Module) -> str:
     """Return why the layers of a model must compute the padding, as the end of a sentence; empty if they need not."""
     config = transformer_of(module).config
     if config.model_type not in (*ENCODERS, *DECODERS):
-        return f"the architecture {config.model_type} is not among those that are tested without it"
+        return f"fedsim cannot skip padding in {config.model_type} models"
     if config._attn_implementation != "sdpa":
         return f"the model has attn_implementation={config._attn_implementation}, and not sdpa"
     if config.chunk_size_feed_forward:
@@ -74,5 +74,5 @@ def why_layers_are_padded(module: nn.Module) -> str:
         if getattr(adapter, "alora_invocation_tokens", None):
             name = "activated LoRA"
         if name not in ADAPTERS:
-            return f"adapters of the kind {name} are not among those that are tested without it"
+            return f"fedsim cannot skip padding with adapters of the kind {name}"
     return ""

@@ -76,9 +76,14 @@ class UnpaddedCall:
         if forward.targets.ndim == targets.ndim:
             return forward
         counts = (self.plain.targets_of_outputs(targets) != IGNORED).sum(1)
-        outputs, labels = (torch.split(each, counts.tolist()) for each in (forward.outputs, forward.targets))
-        pad = partial(nn.utils.rnn.pad_sequence, batch_first=True)
-        return Forward(pad(list(outputs)), pad(list(labels), padding_value=IGNORED), forward.loss, None)
+        # One more position, without a label: the metrics of sequences are then computed as for the padded model, by
+        # flat positions, which is several times as fast.
+        is_labelled = torch.arange(int(counts.max()) + 1, device=counts.device) < counts[:, None]
+        places = is_labelled.flatten().nonzero().squeeze(1)
+        outputs = forward.outputs.new_zeros(is_labelled.numel(), forward.outputs.shape[1])
+        outputs.index_copy_(0, places, forward.outputs)
+        labels = torch.full_like(is_labelled, IGNORED, dtype=torch.int64).masked_scatter(is_labelled, forward.targets)
+        return Forward(outputs.view(*labels.shape, -1), labels, forward.loss, None)
 
     def _used_positions(self, module: nn.Module, tokens: Tensor, wanted: Tensor) -> Tensor:
         """Return in main memory whether the head reads each position, ``[n, t]``."""

@@ -17,9 +17,11 @@ from fedsim.problems.supervised import Supervised
 from fedsim.problems.supervised_state.held_objects import (
     evaluation_of,
     examples_of,
+    gradients_of,
     model_of,
     set_evaluation,
     set_examples,
+    set_gradients,
     set_model,
 )
 from fedsim.problems.thread_use import ThreadUse
@@ -61,6 +63,15 @@ def sharing_examples(problem: Problem, device: torch.device) -> Problem:
         return problem
     other = copy.copy(problem)
     set_examples(other, replace(examples_of(problem), device_copies=device_examples(problem, device)))
+    return other
+
+
+def with_padding(problem: Problem) -> Problem:
+    """Return a problem whose gradients are those of the whole padded model; a copy if it is a text model."""
+    if not isinstance(problem, Supervised) or gradients_of(problem).unpadded is None:
+        return problem
+    other = copy.copy(problem)
+    set_gradients(other, replace(gradients_of(problem), unpadded=None))
     return other
 
 

@@ -43,9 +43,11 @@ def _line(subject: str, gradients: Gradients, why_padded: str) -> str:
         return f"{subject} compute the padded model, because {why_padded}"
     if call.layers is None:
         return f"{subject} compute only logits with a label, but also the padding, because {gradients.why_padded}"
-    parts = ["only real tokens"]
-    if call.is_causal and (subject == "evaluations" or not call.has_dropout):
-        parts.append("a shared prefix once")
+    parts, exception = ["only real tokens"], ""
+    if call.is_causal and subject == "steps" and call.has_dropout:
+        exception = "; they repeat shared prefixes, because the model draws random numbers, as dropout does"
+    elif call.is_causal:
+        parts.append("any shared prefix once")
     if call.vocabulary:
         parts.append("only logits with a label")
-    return f"{subject} compute {', '.join(parts)}"
+    return f"{subject} compute {', '.join(parts)}{exception}"

@@ -21,13 +21,11 @@ from fedsim.problems.given.options import GivenSplit
 from fedsim.problems.labelled import set_sorts_names
 from fedsim.problems.supervised import Supervised
 from fedsim.problems.supervised_state.held_objects import gradients_of
-from fedsim.problems.supervised_state.preparation import add_unhashed_remarks
 from fedsim.problems.uses.optimized_copies import try_optimizer
 from fedsim.problems.uses.run_needs import Arithmetic, RunNeeds, keep_split, take_needs
 from fedsim.problems.uses.splits import split_seed
 from fedsim.runs.limits import load_continuable
 from fedsim.runs.preparation.convolutions import offer_convolutions
-from fedsim.runs.preparation.padding import padding_lines
 from fedsim.runs.provenance.initial_tests import split_to_keep
 from fedsim.runs.trained.saved_encoding import has_started, prepare_encoded, read_saved
 from fedsim.strategy import Strategy
@@ -74,8 +72,6 @@ def prepare_problem(
         offer_convolutions(problem, strategy)
     if arithmetic.flushes_subnormals:
         _flush_subnormals(problem)
-    if isinstance(problem, Supervised):
-        add_unhashed_remarks(problem, padding_lines(problem, strategy))
     for rule in strategy.jobs.values():
         try_optimizer(rule, problem)
 

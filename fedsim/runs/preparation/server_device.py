@@ -59,9 +59,9 @@ class ServerDevice(NamedTuple):
         """Put the server of a run on the device, and give the run the line for its log."""
         if self.device != CPU:
             sim.move_server(self.device)
-            sim.remarks = [f"the server runs on {self.device}, because all its parts work on any device"]
+            sim.remarks = [*sim.remarks, f"the server runs on {self.device}, because all its parts work on any device"]
         elif self.why_not_gpu:
-            sim.remarks = [f"the server runs in main memory, because {self.why_not_gpu}"]
+            sim.remarks = [*sim.remarks, f"the server runs in main memory, because {self.why_not_gpu}"]
 
 
 def choose_server_device(sim: Simulation, observer: Any, resumed: Any) -> ServerDevice:

@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import fedsim
+from fedsim.communication.example_privacy import ExampleNoise
 from fedsim.pool import InlinePool
 from fedsim.pool.ray import RayPool
 from fedsim.problems.evaluating.evaluation_batches import BatchLimit
@@ -22,7 +23,7 @@ pytestmark = needs("peft")
 
 CAUSAL = "CausalLM"
 EXAMPLES = examples_for(CAUSAL, (12, 7, 9, 15, 8, 10, 6, 11))
-UNPADDED = "compute only real tokens, a shared prefix once, only logits with a label"
+UNPADDED = "compute only real tokens, any shared prefix once, only logits with a label"
 
 
 def rule(kind=fedsim.LocalSGD):
@@ -60,6 +61,7 @@ def test_threads_and_a_resume_have_the_same_bits(monkeypatch, tmp_path):
     expected = with_dropout(pool=InlinePool(threads=1))
     with_dropout(rounds=1, out=tmp_path, checkpoint=fedsim.CheckpointSchedule(keep_final=True))
     assert hashes(with_dropout(out=tmp_path, resume=True))[0] == hashes(expected)[0]
+    assert (tmp_path / "run.log").read_text().count("steps compute only real tokens") == 2
     monkeypatch.setattr("fedsim.problems.evaluating.measuring.UNPADDED_LIMIT", BatchLimit(2, 999))
     names = all_threads_work(monkeypatch)
     one, two = (with_dropout(pool=InlinePool(threads=each)) for each in (1, 2))
@@ -86,7 +88,7 @@ def test_a_metric_and_evaluate_fn_get_all_logits_and_leave_the_training_alone(tm
     torch.testing.assert_close(found.model, run().model, rtol=0, atol=0)
     log = (tmp_path / "run.log").read_text()
     assert f"steps {UNPADDED}" in log
-    assert "evaluations compute the padded model, because the metric positions is a function of your own" in log
+    assert "evaluations compute the padded model, because the metric positions is given as a function" in log
 
 
 def own_loss(outputs, targets):
@@ -127,8 +129,9 @@ def with_own_layer():
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (lambda: {"problem": {"loss": own_loss}}, "the loss is a function of your own"),
+        (lambda: {"problem": {"loss": own_loss}}, "the loss is given as a function"),
         (lambda: {"strategy": FedAvg(rule(OwnRule))}, "OwnRule has its own loss"),
+        (lambda: {"privacy": ExampleNoise()}, "they need the gradient of each example"),
         (lambda: {"model": with_hook()}, "the model has hooks"),
         (lambda: {"model": with_own_layer()}, "the model has code from outside transformers and peft"),
         (lambda: {"model": Wrapper()}, "the model has code from outside transformers and peft"),
@@ -154,8 +157,10 @@ def test_the_log_names_what_is_skipped(tmp_path):
     log = log_of(tmp_path / "listed")
     assert f"steps {UNPADDED}" in log
     assert f"evaluations {UNPADDED}" in log
+    log = log_of(tmp_path / "dropout", model=model_for("gpt2", CAUSAL, dropout=True))
+    assert "only logits with a label; they repeat shared prefixes, because the model draws random numbers" in log
     log = log_of(tmp_path / "other", model=model_for("opt", CAUSAL))
-    assert "steps compute only logits with a label, but also the padding, because the architecture opt is not" in log
+    assert "steps compute only logits with a label, but also the padding, because fedsim cannot skip padding" in log
     log = log_of(tmp_path / "off", problem={"unpadded": False})
     assert "steps and evaluations compute the padded model, because of problem.unpadded=false" in log
 
@@ -165,7 +170,7 @@ def test_the_trial_finds_an_architecture_that_is_listed_by_mistake(monkeypatch, 
     equal_lengths = examples_for(CAUSAL, (20,) * 4)  # with these, its convolution would silently mix the texts
     problem = problem_for(model_for("lfm2", CAUSAL), equal_lengths)
     fedsim.simulate(FedAvg(rule()), problem, stop=fedsim.Stop(rounds=1), clients=2, cohort=2, out=tmp_path)
-    assert "but also the padding, because a trial without it has" in (tmp_path / "run.log").read_text()
+    assert "but also the padding, because a trial without padding has" in (tmp_path / "run.log").read_text()
 
 
 def test_the_setting_cannot_be_assigned_later():
