@@ -40,7 +40,8 @@ def test_replays_have_the_bits_of_calls(name: str, device: torch.device, replays
         pytest.skip("torch has no autocast for the stand-in's device")
     pool, rule = pool_on(device), fedsim.LocalSGD(batch_size=4, momentum=0.5)
     found = trained(CAPTURED[name], pool, rule)
-    assert pool.how_trained == "in stacks, by CUDA graphs"
+    padding = "; for the graphs, steps compute the padded model instead" if name.endswith("with LoRA") else ""
+    assert pool.how_trained == f"in stacks, by CUDA graphs{padding}"
     assert "no longer replayed" not in caplog.text
     assert replays.total() > 5
     assert (len(replays) == 1) == (name in ("LSTM", "flattened GRU"))

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from support import needs
-from support.tiny_transformers import VOCABULARY, Collate, Products, examples_for, model_for, prepared
+from support.text_models import VOCABULARY, Collate, Products, examples_for, model_for, prepared
 from torch import nn
 from torch.nn.functional import cross_entropy
 

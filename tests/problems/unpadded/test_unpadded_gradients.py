@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from support import needs
-from support.tiny_transformers import PADDING, VOCABULARY, Collate, Products, examples_for, model_for, prepared
+from support.text_models import PADDING, VOCABULARY, Collate, Products, examples_for, model_for, prepared
 from torch.nn.functional import cross_entropy
 
 from fedsim.problems.supervised_state.held_objects import gradients_of

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 from support import hashes, needs
+from support.text_models import VOCABULARY, Collate, Products, examples_for, model_for, prepared, problem_for
 from support.threaded import all_threads_work
-from support.tiny_transformers import VOCABULARY, Collate, Products, examples_for, model_for, prepared, problem_for
 from torch import nn
 from torch.nn.functional import cross_entropy
 
