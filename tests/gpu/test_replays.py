@@ -47,7 +47,9 @@ def test_replays_have_the_bits_of_calls(name: str, device: torch.device, replays
     assert (len(replays) == 1) == (name in ("LSTM", "flattened GRU"))
     monkeypatch.setattr(lanes.Lanes, "_lane_for", lambda *_: None)
     assert_results_agree(found, trained(CAPTURED[name], pool_on(device), rule))
-    # Without graphs, the problem itself reads the batches, and computes one client after another.
+    # Without graphs, the problem itself reads the batches, and computes one client after another. A text model
+    # must keep its padding, so that dropout draws the same numbers.
+    monkeypatch.setattr("fedsim.problems.supervised_state.preparation.with_unpadded_call", lambda same, *_: same)
     assert_results_agree(found, trained(CAPTURED[name], pool_on(device, graphs=False), rule), ROUNDING)
 
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.text_models.text_batches import shortened
 from fedsim.problems.torch_modules.calls import Forward
-from fedsim.problems.torch_modules.text_batches import shortened
 
 COMPUTED = 8
 """The number of texts whose outputs are repeated."""

@@ -40,12 +40,12 @@ from torch.utils._pytree import tree_map, tree_map_only
 from fedsim.core.errors import error_text
 from fedsim.core.randomness import has_drawn, seeded
 from fedsim.core.user_code.introspection import is_user_code
+from fedsim.core.user_code.replaced import Replaced
 from fedsim.data.batching.batches import tensors_in
+from fedsim.problems.text_models.transformer_layers import layer_lists
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.modules import copy_module, has_users_hooks
-from fedsim.problems.torch_modules.replaced import Replaced
 from fedsim.problems.torch_modules.scripted import is_scripted
-from fedsim.problems.torch_modules.transformer_layers import layer_lists
 
 Features = tuple[Tensor, ...]
 """The tensors among the arguments of the head's first layer, ``[n, ...]`` each."""

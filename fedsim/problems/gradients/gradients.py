@@ -38,8 +38,8 @@ from fedsim.problems.manual_layers.layers import ManualLayer, ManualSequential, 
 from fedsim.problems.manual_layers.restricted import UntraceableError
 from fedsim.problems.manual_layers.tracing import Trace, trace
 from fedsim.problems.scoring.measures import MeasureFunction
+from fedsim.problems.text_models.text_batches import shortened
 from fedsim.problems.torch_modules.modules import copy_to_device, evaluation_mode
-from fedsim.problems.torch_modules.text_batches import shortened
 from fedsim.problems.unpadded.call import UnpaddedCall
 
 

@@ -27,10 +27,10 @@ from fedsim.data.hashing import content_sha256
 from fedsim.problems.gradients.backbone import Backbone, Features, NotKeptError, find_backbone
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
+from fedsim.problems.text_models.text_batches import WithoutProducts, shortened, text_arguments
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.frozen import huggingface_packages
 from fedsim.problems.torch_modules.modules import computing_in
-from fedsim.problems.torch_modules.text_batches import WithoutProducts, shortened, text_arguments
 
 _Read = Callable[[Tensor], tuple[Any, Tensor]]
 

@@ -29,12 +29,12 @@ from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.scoring.predictions import Predictions, predictions_for
+from fedsim.problems.text_models.text_batches import WithoutProducts, shortened, text_arguments
 from fedsim.problems.torch_modules.calls import ModuleCall, TrialError
 from fedsim.problems.torch_modules.causality import CONFIRMING_EXAMPLES, check_targets_unseen, without_second_shift
 from fedsim.problems.torch_modules.frozen import huggingface_packages
 from fedsim.problems.torch_modules.module_checks import SideEffects, check_module
 from fedsim.problems.torch_modules.modules import evaluation_mode
-from fedsim.problems.torch_modules.text_batches import WithoutProducts, shortened, text_arguments
 from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, trial_batch
 
 

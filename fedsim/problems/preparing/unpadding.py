@@ -13,14 +13,14 @@ from fedsim.data.batching.batches import Inputs, copied
 from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.gradients import Gradients
+from fedsim.problems.text_models.text_batches import text_arguments
+from fedsim.problems.text_models.transformer_layers import layer_lists
 from fedsim.problems.torch_modules.calls import Forward
 from fedsim.problems.torch_modules.causality import tokens_in
 from fedsim.problems.torch_modules.frozen import huggingface_packages, is_huggingface
 from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
 from fedsim.problems.torch_modules.modules import has_users_hooks, has_users_layers
 from fedsim.problems.torch_modules.step_call import StepCall
-from fedsim.problems.torch_modules.text_batches import text_arguments
-from fedsim.problems.torch_modules.transformer_layers import layer_lists
 from fedsim.problems.unpadded.architectures import Head, head_of, is_causal, why_layers_are_padded
 from fedsim.problems.unpadded.call import UnpaddedCall
 

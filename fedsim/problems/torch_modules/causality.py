@@ -13,11 +13,11 @@ from fedsim.core.errors import ConfigError, warn_once
 from fedsim.core.randomness import seeded
 from fedsim.data.batching.batches import Inputs, map_tensors, tensors_in
 from fedsim.data.preprocessing.labels import IGNORED
+from fedsim.problems.text_models.text_batches import shortened
 from fedsim.problems.torch_modules.calls import ModuleCall
 from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.layer_state import evaluation_without_trace
 from fedsim.problems.torch_modules.module_checks import restore_values, trained_values
-from fedsim.problems.torch_modules.text_batches import shortened
 
 CONFIRMING_EXAMPLES = 64
 

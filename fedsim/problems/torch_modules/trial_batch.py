@@ -11,10 +11,10 @@ from torch.nn.parameter import is_lazy
 
 from fedsim.data.batching.examples import Examples
 from fedsim.data.dataset import Dataset
+from fedsim.problems.text_models.text_batches import WithoutProducts
 from fedsim.problems.torch_modules.calls import ModuleCall, call_by_signature, find_call, label_argument
 from fedsim.problems.torch_modules.frozen import is_huggingface
 from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
-from fedsim.problems.torch_modules.text_batches import WithoutProducts
 
 
 def floating_dtype(module: nn.Module) -> torch.dtype:

@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedsim.core.tensors.device_copies import moved
+from fedsim.core.user_code.replaced import Replaced
 from fedsim.data.preprocessing.labels import IGNORED
 from fedsim.problems.pretrained.packed_chats import one_sequence_per_row
+from fedsim.problems.text_models.text_batches import text_arguments
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.modules import has_users_hooks
-from fedsim.problems.torch_modules.replaced import Replaced
-from fedsim.problems.torch_modules.text_batches import text_arguments
 from fedsim.problems.unpadded.architectures import Head, transformer_of
 from fedsim.problems.unpadded.layers import packed_layers
 from fedsim.problems.unpadded.places import choose_places

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from fedsim.problems.torch_modules.replaced import Replaced
+from fedsim.core.user_code.replaced import Replaced
 from fedsim.problems.unpadded.places import Places
 
 _CHECKPOINT = "_gradient_checkpointing_func"

@@ -15,7 +15,7 @@ import fedsim
 from fedsim.data.batching.batches import Inputs
 from fedsim.problems.gradients.backbone import NotKeptError, find_backbone
 from fedsim.problems.supervised_state.held_objects import evaluation_of, gradients_of
-from fedsim.problems.torch_modules.text_batches import shortened
+from fedsim.problems.text_models.text_batches import shortened
 from fedsim.training.constraints import changed_by_examples
 
 pytestmark = needs("peft")

@@ -1,0 +1,1 @@
+"""Recognises the batches and the layers of text models, without importing transformers."""
