@@ -8,7 +8,7 @@ itself. A block that was not kept is computed again with the same bits, so resul
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -27,10 +27,11 @@ from fedsim.data.hashing import content_sha256
 from fedsim.problems.gradients.backbone import Backbone, Features, NotKeptError, find_backbone
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.gradients.flat_module import FlatModule
-from fedsim.problems.text_models.text_batches import WithoutProducts, shortened, text_arguments
+from fedsim.problems.text_models.text_batches import shortened, text_arguments
 from fedsim.problems.torch_modules.calls import Forward, ModuleCall
 from fedsim.problems.torch_modules.frozen import huggingface_packages
 from fedsim.problems.torch_modules.modules import computing_in
+from fedsim.problems.torch_modules.trial_batch import for_shapes
 
 _Read = Callable[[Tensor], tuple[Any, Tensor]]
 
@@ -143,7 +144,7 @@ class FrozenBackbone:
             self.remarks += (f"evaluations keep the inputs of '{self.in_evaluation.head}', the frozen features",)
         self.ignores_padding, self.example_bytes = False, 0
         if self.in_training is not None:
-            with seeded(0), WithoutProducts() if takes_short_texts else nullcontext():
+            with seeded(0), for_shapes(flat.module):
                 features = _block(self.in_training, flat.module, flat.call, *batch).features or ()
             has_mask = isinstance(batch[0], Inputs) and "attention_mask" in batch[0].kwargs
             is_pooled = [each.ndim for each in features] == [2]

@@ -29,13 +29,13 @@ from fedsim.problems.scoring.losses import MODEL_LOSS, check_user_loss
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.scoring.output_kinds import output_kind
 from fedsim.problems.scoring.predictions import Predictions, predictions_for
-from fedsim.problems.text_models.text_batches import WithoutProducts, shortened, text_arguments
+from fedsim.problems.text_models.text_batches import shortened, text_arguments
 from fedsim.problems.torch_modules.calls import ModuleCall, TrialError
 from fedsim.problems.torch_modules.causality import CONFIRMING_EXAMPLES, check_targets_unseen, without_second_shift
 from fedsim.problems.torch_modules.frozen import huggingface_packages
 from fedsim.problems.torch_modules.module_checks import SideEffects, check_module
 from fedsim.problems.torch_modules.modules import evaluation_mode
-from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, trial_batch
+from fedsim.problems.torch_modules.trial_batch import call_for, floating_dtype, for_shapes, trial_batch
 
 
 class TriedModule(NamedTuple):
@@ -99,9 +99,9 @@ def _takes_short_texts(module: nn.Module, loss: Measure, train_x: Tensor | Examp
 
 
 def _whole_sizes(module: nn.Module, call: ModuleCall, inputs: Any, targets: Tensor) -> PassSizes:
-    """Measure whole texts without computing their layers. This still shows if a text has no embedding."""
+    """Measure whole texts, if possible without their products. This still shows if a token has no embedding."""
     try:
-        with WithoutProducts():
+        with for_shapes(module):
             return measure_pass(module, call, inputs, targets)
     except Exception as error:  # user code may raise anything
         raise TrialError(error_text(error)) from error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -14,7 +14,7 @@ from fedsim.data.dataset import Dataset
 from fedsim.problems.text_models.text_batches import WithoutProducts
 from fedsim.problems.torch_modules.calls import ModuleCall, call_by_signature, find_call, label_argument
 from fedsim.problems.torch_modules.frozen import is_huggingface
-from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode
+from fedsim.problems.torch_modules.modules import copy_module, evaluation_mode, has_users_hooks, has_users_layers
 
 
 def floating_dtype(module: nn.Module) -> torch.dtype:
@@ -69,6 +69,13 @@ def call_for(
         return find_call(tried, call, inputs, targets, own_loss)
 
 
+def for_shapes(module: nn.Module) -> AbstractContextManager[Any]:
+    """Return the context for a pass whose values do not matter. A user's code gets real ones, which it may cache."""
+    if is_huggingface(module) and not has_users_layers(module) and not has_users_hooks(module):
+        return WithoutProducts()
+    return nullcontext()
+
+
 def _some_examples(train: Tensor, test: Tensor) -> Tensor:
     """Copies of some examples, to test a module.
 
@@ -87,7 +94,7 @@ def _some_examples(train: Tensor, test: Tensor) -> Tensor:
 def _can_run(module: nn.Module, x: Tensor) -> bool:
     """Whether a forward pass for examples ``x`` raises no exception."""
     try:
-        with torch.no_grad(), WithoutProducts() if is_huggingface(module) else nullcontext():
+        with torch.no_grad(), for_shapes(module):
             copy_module(module, share_frozen=True)(x)
     except Exception:  # user code may raise anything
         return False

@@ -8,6 +8,8 @@ from typing import Any
 
 from torch import nn
 
+from fedsim.problems.text_models.transformer_layers import layer_lists
+
 ENCODERS = ("bert", "camembert", "distilbert", "electra", "roberta", "xlm-roberta")
 DECODERS = ("gpt2", "gpt_neox", "llama", "mistral", "olmo2", "phi", "phi3", "qwen2", "qwen3", "smollm3")
 """The architectures in whose layers only attention relates tokens to each other. The tests prove each of them.
@@ -65,6 +67,8 @@ def why_layers_are_padded(module: nn.Module) -> str:
     config = transformer_of(module).config
     if config.model_type not in (*ENCODERS, *DECODERS):
         return f"fedsim cannot skip padding in {config.model_type} models"
+    if len(layer_lists(module)) != 1:
+        return "some layers of the model have been replaced"
     if config._attn_implementation != "sdpa":
         return f"the model has attn_implementation={config._attn_implementation}, and not sdpa"
     if config.chunk_size_feed_forward:

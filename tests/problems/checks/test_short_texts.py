@@ -159,6 +159,19 @@ def test_a_loss_that_confuses_examples_and_classes_is_found_with_two_classes():
         prepared(model_for("bert", CLASSES), examples_for(CLASSES, LONG), loss=lambda x, y: (x @ x).sum() + y.sum())
 
 
+def test_a_module_that_caches_its_features_gets_no_zeros():
+    class Caching(Around):
+        def forward(self, input_ids, attention_mask):
+            logits = super().forward(input_ids, attention_mask)
+            seen.append(logits)
+            return logits
+
+    seen = []
+    prepared(Caching(lambda _, x: x), examples_for(CLASSES, LONG))
+    assert [4, 2] in [list(each.shape) for each in seen]  # the whole texts
+    assert all(each.all() for each in seen)
+
+
 def test_a_module_for_one_length_gets_whole_texts():
     class Flattening(nn.Module):
         def __init__(self):

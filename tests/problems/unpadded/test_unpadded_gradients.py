@@ -136,6 +136,14 @@ def test_texts_with_labels_on_all_tokens_are_packed_only_if_they_share_a_prefix(
     assert products.rows(48)[0] == rows
 
 
+def test_a_model_with_a_wrapped_layer_keeps_its_padding():
+    import peft
+
+    config = peft.LoraConfig(r=2, target_modules=["0.self_attn.q_proj"], modules_to_save=["layers.1"])
+    model = peft.get_peft_model(model_for("llama", CAUSAL), config).train()
+    assert_plain_results(model, examples_for(CAUSAL), has_padding=True)
+
+
 def test_a_decoder_classifies_by_the_padding_if_it_has_another_token_for_it():
     assert_plain_results(model_for("gpt2", CLASSES, pad_token_id=PADDING - 1), examples_for(CLASSES))
 
