@@ -16,7 +16,7 @@ REVIEWS = Path("runs/finetune/reviews")
 
 @dataclass(frozen=True)
 class Row:
-    """A workload. Each client has one batch, so fedsim and the loop compute the same batches, whatever they draw.
+    """A workload. Each client has one batch, so fedsim and the loop compute the same batches with any seed.
 
     Attributes:
         what: description for the table.
