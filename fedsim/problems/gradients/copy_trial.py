@@ -22,7 +22,13 @@ from fedsim.core.user_code.object_parts import SharedDict, parts_of, put, reacha
 from fedsim.problems.gradients.batch import Batch
 from fedsim.problems.scoring.measures import Measure
 from fedsim.problems.torch_modules.frozen import shared_weights
-from fedsim.problems.torch_modules.modules import copy_module, global_hooks, parameter_hooks, train_mode
+from fedsim.problems.torch_modules.modules import (
+    TESTED_LIBRARIES,
+    copy_module,
+    global_hooks,
+    parameter_hooks,
+    train_mode,
+)
 
 Trial = dict[str, tuple[float, float]] | str
 """Two numbers for the loss, and for the gradient of each trained parameter; or the error that has prevented them."""
@@ -33,14 +39,12 @@ Through = Callable[[nn.Module, dict[str, Tensor]], Any]
 ROUNDING = 1e-6
 """Trials with the same arithmetic may differ by this share of the gradient's norm."""
 
-_LIBRARIES = ("torch", "fedsim", "transformers", "peft")
-
 
 def has_own_code(module: nn.Module, loss: Measure) -> bool:
     """Return whether a module, its hooks or the loss have code from outside the libraries that fedsim is tested on."""
     for each, _ in reachable([module, loss.function, parameter_hooks(module), global_hooks()], _filled_parts).values():
         origin = each.__globals__.get("__name__") if isinstance(each, FunctionType) else type(each).__module__
-        if callable(each) and str(origin).partition(".")[0] not in (*_LIBRARIES, "builtins"):
+        if callable(each) and str(origin).partition(".")[0] not in (*TESTED_LIBRARIES, "builtins"):
             return True
     return False
 

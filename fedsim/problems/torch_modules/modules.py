@@ -23,7 +23,7 @@ from fedsim.problems.torch_modules.scripted import is_scripted
 PRECISIONS = ("float32", "bfloat16")
 """Precisions of forward passes in training. The dtype of parameters and gradients does not change."""
 
-_LIBRARIES = ("fedsim", "torch", "transformers", "peft")
+TESTED_LIBRARIES = ("fedsim", "torch", "transformers", "peft")
 """Packages whose layers and hooks only compute, so that they need not see each step as a whole."""
 
 _GLOBAL_HOOKS = (
@@ -277,7 +277,7 @@ def has_gradient_hooks(module: nn.Module) -> bool:
 
 
 def has_users_hooks(module: nn.Module) -> bool:
-    """Whether hooks from outside the ``_LIBRARIES`` see the inputs, outputs or their gradients of any layer."""
+    """Whether hooks from outside the ``TESTED_LIBRARIES`` see the inputs, outputs or their gradients of any layer."""
     if global_hooks():
         return True
     for part in module.modules():
@@ -288,7 +288,7 @@ def has_users_hooks(module: nn.Module) -> bool:
 
 
 def has_users_layers(module: nn.Module) -> bool:
-    """Whether the class of any layer, or a function in one of its attributes, is from outside the ``_LIBRARIES``."""
+    """Whether the class of any layer, or a function among its attributes, is from outside the ``TESTED_LIBRARIES``."""
     for part in module.modules():
         functions = (each for each in vars(part).values() if callable(each))
         if not all(map(_is_of_library, (type(part), *functions))):
@@ -299,7 +299,7 @@ def has_users_layers(module: nn.Module) -> bool:
 def _is_of_library(code: Any) -> bool:
     while isinstance(code, partial):
         code = code.func
-    return str(getattr(code, "__module__", "")).partition(".")[0] in _LIBRARIES
+    return str(getattr(code, "__module__", "")).partition(".")[0] in TESTED_LIBRARIES
 
 
 def global_hooks() -> list[Any]:
